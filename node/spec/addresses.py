@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from collect_node.plugin import System
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
+from plugins.table_names import ALL_SCHEMAS
 
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""
@@ -173,3 +174,18 @@ def choose_change_source(source: Mapping[str, Any]) -> str:
     """Return the plugin that follows the log of the database that a source reads; "" if there is none."""
     system = find_system(str(source.get("url")))
     return system.changes if system is not None and system.source == source["plugin"] else ""
+
+
+def has_schemas(table: Mapping[str, Any]) -> bool:
+    """Check whether a source or sink is a database of PostgreSQL or DuckDB. False if only a site knows."""
+    if table.get("plugin") != "sql":
+        return table.get("plugin") == "postgresql-changes"
+    if url := str(table.get("connection_url") or table.get("url") or ""):
+        return get_scheme(url) in ("postgresql", "postgres", "duckdb")
+    return (table.get("engine") or SUFFIXES.get(split_suffix(str(table.get("path")))[0])) == "duckdb"
+
+
+def reads_all_schemas(source: Mapping[str, Any]) -> bool:
+    """Check whether a source reads the tables of all schemas, so that its streams have qualified names."""
+    names_part = source.get("table") or source.get("query") or source.get("schema") not in (None, ALL_SCHEMAS)
+    return not names_part and has_schemas(source)

@@ -7,6 +7,7 @@ from typing import Any
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
 from node.systems import load_systems
+from plugins.table_names import ALL_SCHEMAS
 
 _PLUGIN_TITLES = {
     "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",
@@ -40,7 +41,7 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     if objects == "{stream}":
         objects = ""
     if not objects and (schema := _format_names(table.get("schema"), "schema")):
-        objects = f"schema {schema}"
+        objects = "all schemas" if schema == ALL_SCHEMAS else f"schema {schema}"
     return TaskEndpoint(
         plugin=plugin,
         system=_name_system(table),

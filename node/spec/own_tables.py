@@ -7,15 +7,16 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.addresses import reads_all_schemas
 from node.spec.connections import extract_identity
 from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
 from node.spec.streams import PLACEHOLDER, fill_stream_name, get_stream_label
 from node.systems import load_systems
 from plugins.registry import Registry
+from plugins.table_names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
 
 OWN_TABLES = "would write into the tables that the source"
-OWN_TABLES_REMEDY = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 _PARENTHESES = re.compile(r"(\w*)\s*\(([^()]*)\)")
 _BEFORE_ROWS = ("", "from", "join", "lateral", "as", "materialized", "union", "all", "distinct", "except", "intersect")
@@ -28,16 +29,43 @@ _PLACE_OPTIONS = (
 """With the address, the schema and the table, these say where the data is. Other options say how it is read."""
 
 
+def explain_own_tables(source: PluginTable) -> str:
+    """Return the remedy for a sink that would write into the tables of this source."""
+    if reads_all_schemas(source):
+        return 'choose another database, or read one schema, such as schema = "public", and write into another'
+    return 'choose another database or schema, or other names, such as table = "copy_{stream}"'
+
+
 def writes_into_source(
     source: PluginTable, sink: PluginTable, find_connection: Callable[[PluginTable], ConnectionInfo | None]
 ) -> bool:
     """Compare the addresses of two databases and the names of the tables. Only a run notices an alias of a server."""
+    if would_read_copies(source, sink):
+        everywhere = {"schema": ALL_SCHEMAS}
+        places = [_locate_schema(table | everywhere, find_connection(table)) for table in (source, sink)]
+        return places[0] == places[1]
     read = source.get("table") or source.get("collection") or PLACEHOLDER
     written = str(sink.get("table") or sink.get("collection")).replace(PLACEHOLDER, str(source.get("stream") or read))
+    source, read = _split_table(source, read)
+    sink, written = _split_table(sink, written)
     if source.get("query") or written.lower() != read.lower():
         return False
     place = _locate_schema(source, find_connection(source))
     return place == _locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
+
+
+def would_read_copies(source: PluginTable, sink: PluginTable) -> bool:
+    """Check whether a source reads all schemas, and a sink in its database would fill one of them with the copies."""
+    is_named_schema = sink.get("schema") not in (None, *DEFAULT_SCHEMAS)
+    return reads_all_schemas(source) and (sink.get("table") == PLACEHOLDER or is_named_schema)
+
+
+def _split_table(table: PluginTable, name: str) -> tuple[PluginTable, str]:
+    """Move the schema from a qualified name into the options."""
+    if table.get("schema") != ALL_SCHEMAS:
+        return table, name
+    schema, name = split_name(name, "")
+    return table | {"schema": schema or None}, name
 
 
 def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
@@ -46,6 +74,8 @@ def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | N
     Empty names stand for all tables. Subqueries count in FROM and in WITH. Those in a condition do not, because they
     may look up what the sink already has.
     """
+    if would_read_copies(source, sink):
+        return [(ALL_SCHEMAS, "", "")]
     tables = [(source.get("schema"), source.get("table") or PLACEHOLDER)]
     if query := source.get("query"):
         while _PARENTHESES.search(query):
@@ -131,5 +161,6 @@ def _locate_data(table: PluginTable, stream: str) -> object:
     system = load_systems().find_by_plugin(table["plugin"])
     option = system.table_option if system else ""
     name = table.get(option or "table") or table.get("collection") or (stream if option else "")
+    table, name = _split_table(table | ({"schema": ALL_SCHEMAS} if reads_all_schemas(table) else {}), name)
     selection = [table.get(option) or None for option in _PLACE_OPTIONS]
     return table.get("connection"), _locate_schema(table, None), "" if table.get("query") else name, selection

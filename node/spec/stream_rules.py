@@ -6,7 +6,7 @@ from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
 from node.spec import streams
 from node.spec.connections import make_connection_key
-from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, writes_into_source
+from node.spec.own_tables import OWN_TABLES, explain_own_tables, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 
@@ -101,7 +101,9 @@ def _check_own_tables(
     follows = plugins.registry.get_source(spec.source["plugin"]).captures_changes
     is_sql = spec.source["plugin"] == sink["plugin"] == "sql"
     if (follows or is_sql) and writes_into_source(spec.source, sink, find_connection):
-        problems.add(pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=OWN_TABLES_REMEDY)
+        problems.add(
+            pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=explain_own_tables(spec.source)
+        )
 
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

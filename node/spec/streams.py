@@ -9,7 +9,6 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import Any
 
 import msgspec
@@ -17,10 +16,12 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
+from node.spec.addresses import has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
+from plugins.table_names import ALL_SCHEMAS, matches_name
 from state.facts import SinkSettings, StreamPlan
 
 PLACEHOLDER = "{stream}"
@@ -42,7 +43,7 @@ def is_stream_pattern(pattern: str) -> bool:
 
 
 def matches_stream(pattern: str, name: str) -> bool:
-    return pattern == name or fnmatchcase(name, pattern)
+    return matches_name(pattern, name)
 
 
 def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
@@ -281,6 +282,7 @@ def _choose_sink_mode(sink: SinkTraits, table: PluginTable, rule: StreamSpec, *,
 def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegistry) -> TaskSpec:
     """Return the spec of a task that collects only this stream. Without a plan, only fill in `{stream}`."""
     label = get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
+    spec = _keep_schemas(spec)
     if stream is None or not stream.name:
         sinks = [fill_stream_name(table, label) if label else table for table in spec.sink]
         return replace(spec, sink=_apply_sink_settings(sinks, stream.sinks if stream else ()))
@@ -298,6 +300,17 @@ def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegis
         transform=[*spec.transform, *merge_stream_rules(spec, stream.name).transform],
         streams={},
     )
+
+
+def _keep_schemas(spec: TaskSpec) -> TaskSpec:
+    """Let a sink put each table into the schema that it has in the source, unless the sink names a schema."""
+    if spec.sites or not reads_all_schemas(spec.source):
+        return spec
+    sinks = [
+        {"schema": ALL_SCHEMAS, **table} if table.get("table") == PLACEHOLDER and has_schemas(table) else table
+        for table in spec.sink
+    ]
+    return replace(spec, sink=sinks)
 
 
 def _apply_sink_settings(tables: list[PluginTable], settings: Sequence[SinkSettings]) -> list[PluginTable]:

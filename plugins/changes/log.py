@@ -1,6 +1,5 @@
 """What a database must provide so that its changes can be followed."""
 
-import fnmatch
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -8,6 +7,7 @@ from typing import Any, NamedTuple
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import ChangePosition
+from plugins.table_names import matches_name
 
 
 class Change(NamedTuple):
@@ -186,4 +186,4 @@ class LogSource(Source[OptionsT], FollowsLog):
 
 
 def _matches_any(name: str, patterns: Sequence[str]) -> bool:
-    return any(name == pattern or fnmatch.fnmatchcase(name, pattern) for pattern in patterns)
+    return any(matches_name(pattern, name) for pattern in patterns)

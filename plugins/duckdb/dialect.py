@@ -31,12 +31,14 @@ from plugins.sql.database import (
     TableIndex,
     TableName,
     TableSchema,
+    TableSurvey,
     WriteRules,
     digest_file_versions,
     join_and,
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import describe_decimal
+from plugins.table_names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -60,6 +62,7 @@ _ISO_INTERVAL = (
 
 class Duckdb(Database):
     name = "DuckDB"
+    default_schema = "main"
     nulls_last = takes_tables = swaps_tables = is_columnar = True
     row_comparisons = False
     for_update = for_share = ""  # a transaction has the file for itself
@@ -81,6 +84,7 @@ class Duckdb(Database):
 
     def quote_table(self, schema: str | None, name: str) -> str:
         """Name the database too. A schema that is named like the file would be ambiguous."""
+        schema, name = self.locate_table(schema, name)
         return self.quote_name(self._session.file.catalog, schema, name) if schema else self.quote_name(name)
 
     # ---- statements
@@ -145,8 +149,21 @@ class Duckdb(Database):
     # ---- the catalogue
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        if schema == ALL_SCHEMAS:
+            return (await self.survey_tables()).tables
         statement = f"SELECT table_name, estimated_size FROM duckdb_tables() WHERE {_IN_SCHEMA} ORDER BY 1"
         return {name: rows for name, rows in await self.fetch_rows(statement, schema) if name[:9] != "_collect_"}
+
+    async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:  # noqa: ARG002 -- the contract's
+        rows = await self.fetch_rows(
+            "SELECT schema_name, table_name, estimated_size FROM duckdb_tables() "
+            "WHERE database_name = current_database() AND schema_name <> '_collect' "
+            "AND NOT starts_with(table_name, '_collect_') ORDER BY schema_name <> 'main', 1, 2"
+        )
+        return TableSurvey(tables={self.qualify_table(schema, name): size for schema, name, size in rows})
+
+    async def create_schema(self, schema: str) -> None:
+        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(self._session.file.catalog, schema)}")
 
     async def list_other_schemas(self, schema: str) -> list[str]:
         where = f"database_name = current_database() AND schema_name <> {PLACEHOLDER}"
@@ -154,7 +171,8 @@ class Duckdb(Database):
         return sorted(name for (name,) in rows if name != STATE_SCHEMA)
 
     async def ensure_schema(self, schema: str) -> None:
-        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(schema)}")
+        if schema != ALL_SCHEMAS:
+            await self.create_schema(schema)
 
     async def survey_schema(self, schema: str | None) -> SchemaSurvey:
         name = (schema or "main").lower()
@@ -167,7 +185,8 @@ class Duckdb(Database):
         return SchemaSurvey(name, name == "main", (name, "") in rows, (name, STATE_MARKER) in rows, markers, True)
 
     async def _read_catalogue(self, view: str, columns: str, schema: str | None, name: str) -> Sequence[Row]:
-        return await self.fetch_rows(f"SELECT {columns} FROM duckdb_{view}() WHERE {_OF_TABLE}", schema, name)
+        statement = f"SELECT {columns} FROM duckdb_{view}() WHERE {_OF_TABLE}"
+        return await self.fetch_rows(statement, *self.locate_table(schema, name))
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
@@ -180,6 +199,7 @@ class Duckdb(Database):
         return f"{count} {total}"
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        schema, name = self.locate_table(schema, name)
         views = f"SELECT 1 FROM duckdb_views() WHERE {_OF_TABLE.replace('table_name', 'view_name')}"
         if await self.read_table_version(schema, name) is None and not await self.fetch_rows(views, schema, name):
             return None
@@ -248,8 +268,7 @@ class Duckdb(Database):
             f"SELECT constraint_name, NULL, {other}, unnest(constraint_column_names), unnest(referenced_column_names) "
             "FROM duckdb_constraints() WHERE constraint_type = 'FOREIGN KEY' "
             f"AND {_OF_TABLE.replace('table_name', own)}",
-            schema,
-            name,
+            *self.locate_table(schema, name),
         )
 
     # ---- definitions
@@ -301,6 +320,7 @@ class Duckdb(Database):
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
+        schema, name = self.locate_table(schema, name)
         quoted = self.quote_table(schema, name)
         copy = "_collect_altered"
         if await self._is_copyable(schema, name):
@@ -336,7 +356,9 @@ class Duckdb(Database):
         return True
 
     async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
-        if await self._read_catalogue("indexes", "1", schema, new):
+        new_schema, new = self.locate_table(schema, new)
+        schema, name = self.locate_table(schema, name)
+        if new_schema != schema or await self._read_catalogue("indexes", "1", schema, new):
             return False
         await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} DROP COLUMN {self.quote_name(dropped_column)}")
         await self._replace_table(schema, name, new)
@@ -443,6 +465,7 @@ def _build_table(values: Mapping[str, Sequence[Any]], columns: Sequence[Column])
 DIALECT = Dialect(
     schemes=("duckdb",),
     create_database=Duckdb,
+    has_schemas=True,
     suffixes=(".duckdb", ".ddb"),
     choose_column=duckdb_types.choose_column,
 )

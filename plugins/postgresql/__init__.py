@@ -5,6 +5,7 @@
     types        maps PostgreSQL's types to ours, and back
     values       decodes values; wire: reads type modifiers
     pages, copy  read and write rows through COPY
+    survey       lists the tables of all schemas
     snapshot     shares a snapshot between sessions
 
     changes      the source `postgresql-changes`

@@ -219,9 +219,11 @@ def _format_identities(relations: Sequence[CatalogTable | CatalogPartition], ide
 
 async def read_tables(db: Database, schema: str | None, names: Sequence[str], publication: str) -> list[CatalogTable]:
     """Describe those of the named tables that exist."""
+    located = [db.locate_table(schema, name) for name in names]
+    schemas = [real_schema for real_schema, _ in located]
     async with db.transaction(read_only=True):
         await db.execute("SET LOCAL jit = off")  # compiling would take far longer than the query
-        rows = await db.fetch_rows(_TABLES, publication, schema and db.quote_name(schema), names)
+        rows = await db.fetch_rows(_TABLES, publication, names, schemas, [table for _, table in located])
     return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
 
 
@@ -306,7 +308,7 @@ WITH publication AS (
 published AS MATERIALIZED (
   SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = (SELECT pubname FROM publication))
 SELECT json_build_object(
-  'name', relname, 'quoted', format('%I.%I', nspname, relname), 'oid', t.oid::int8, 'kind', relkind::text,
+  'name', wanted.label, 'quoted', format('%I.%I', nspname, relname), 'oid', t.oid::int8, 'kind', relkind::text,
   'identity', {_IDENTITY.format("t")},
   'key', {_KEY.format("t")},
   'primary_key', (
@@ -355,8 +357,9 @@ SELECT json_build_object(
   'is_owned', pg_has_role(relowner, 'USAGE'),
   'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE, -- NULL if it was dropped just now
   'hides_rows', row_security_active(t.oid), 'user', quote_ident(current_user))::text
-FROM pg_class AS t JOIN pg_namespace ON pg_namespace.oid = relnamespace
+FROM unnest({PLACEHOLDER}::text[], {PLACEHOLDER}::name[], {PLACEHOLDER}::name[]) AS wanted(label, space, title)
+JOIN pg_namespace ON nspname = coalesce(wanted.space, current_schema())
+JOIN pg_class AS t ON relnamespace = pg_namespace.oid AND relname = wanted.title
 LEFT JOIN pg_publication_rel AS member ON prrelid = t.oid AND prpubid = (SELECT oid FROM publication)
-WHERE relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace
-  AND relname = ANY({PLACEHOLDER}::name[]) AND relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY relname"""
+WHERE relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY nspname, relname"""
 _FILLED_PARTITIONS = f"SELECT 1 FROM unnest({PLACEHOLDER}::oid[]) AS id WHERE pg_relation_size(id) > 0 LIMIT 1"

@@ -39,6 +39,7 @@ from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
+from plugins.table_names import ALL_SCHEMAS, qualify_name
 
 EVENTS_PER_READ = 1000
 BYTES_PER_READ = 1 << 20
@@ -95,7 +96,7 @@ class _Snapshot(NamedTuple):
 
 
 class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
-    """Changes of the tables of a PostgreSQL schema. Each record is a row as it is after the change."""
+    """Changes of the tables of a PostgreSQL database. Each record is a row as it is after the change."""
 
     defining_options = frozenset({
         "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "publication", "temporary_slot",
@@ -305,7 +306,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             lsn, committed, _ = pgoutput.parse_begin(data)
             self._replayed = [lsn, committed.timestamp()] if lsn < self._lsn else self._replayed
         elif data[START] == pgoutput.RELATION:
-            self._log_relations[int.from_bytes(data[START + 1 : START + 5])] = pgoutput.parse_relation(data)
+            self._log_relations[int.from_bytes(data[START + 1 : START + 5])] = self._parse_relation(data)
         if lsn < self._lsn:
             messages.popleft()
         elif self._replayed == self._origin["commit"]:
@@ -331,7 +332,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 events.append(Commit(self._lsn, self._commit_time))
             case pgoutput.RELATION:
                 oid = int.from_bytes(data[START + 1 : START + 5])
-                if self._log_relations.get(oid) != (described := pgoutput.parse_relation(data)):
+                if self._log_relations.get(oid) != (described := self._parse_relation(data)):
                     self._log_relations[oid] = described
                     self._decoders.pop(oid, None)
                 if (table := self._tables.get(oid)) is not None:
@@ -343,6 +344,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 events += [Truncate(name) for name in names if not self._is_loaded(name)]
             case kind if kind not in pgoutput.IRRELEVANT:
                 raise Permanent(f"the log has a message of the unknown type {chr(kind)!r}", code="server")
+
+    def _parse_relation(self, data: bytes) -> LogRelation:
+        if self.options.schema == ALL_SCHEMAS:
+            return pgoutput.parse_relation(data, functools.partial(qualify_name, default_schema="public"))
+        return pgoutput.parse_relation(data, lambda _, table: table)
 
     def _find_table_name(self, oid: int) -> str:
         """Return the table that gets the changes with this id; "" if they are not followed."""

@@ -26,6 +26,7 @@ from plugins.postgresql import types as postgresql_types
 from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
+from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
@@ -47,6 +48,7 @@ from plugins.sql.database import (
     TableIndex,
     TableName,
     TableSchema,
+    TableSurvey,
     WriteRules,
     build_lock_wait_error,
 )
@@ -65,6 +67,7 @@ from plugins.sql.values import (
     shorten_float32,
     to_base64,
 )
+from plugins.table_names import ALL_SCHEMAS
 from plugins.tunnel import TunnelLoop
 
 if TYPE_CHECKING:
@@ -140,6 +143,7 @@ class Postgresql(ServerDatabase):
     """A connection to PostgreSQL."""
 
     name = "PostgreSQL"
+    default_schema = "public"
     max_name_bytes = 63
     nulls_last = swaps_tables = takes_tables = exports_snapshots = True
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
@@ -240,7 +244,8 @@ class Postgresql(ServerDatabase):
         """Do not use the system identifier: a server that was restored from a backup has the same one."""
         place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"
         statement = f"SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), {place}::text"
-        [row] = await self.fetch_rows(statement, self.quote_table(schema, name) if name else schema)
+        located = self.quote_table(schema, name) if name else self.locate_table(schema, "")[0]
+        [row] = await self.fetch_rows(statement, located)
         return tuple(row) if row[2] else ()
 
     async def execute(self, statement: str, *values: Any) -> None:
@@ -368,6 +373,8 @@ class Postgresql(ServerDatabase):
                 self._abort_connection()
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        if schema == ALL_SCHEMAS:
+            return (await self.survey_tables()).tables
         statement = (
             "SELECT relname, nullif(reltuples, -1)::int8 FROM pg_class "
             "WHERE relkind IN ('r', 'p') AND NOT (relispartition AND relnamespace IN ("
@@ -377,6 +384,22 @@ class Postgresql(ServerDatabase):
         )
         rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
         return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
+        return await survey_tables(self, with_extensions=with_extensions)
+
+    async def create_schema(self, schema: str) -> None:
+        """Look first: even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
+        exists = f"SELECT 1 FROM pg_namespace WHERE nspname = {PLACEHOLDER}::text"
+        if await self.fetch_rows(exists, schema):
+            return
+        try:
+            async with self.combine_statements(), self.savepoint():
+                await self.execute(f"CREATE SCHEMA {self.quote_name(schema)}")
+        except Permanent as error:
+            if not await self.fetch_rows(exists, schema):
+                problem = f"the schema {schema} is missing, and cannot be created ({error})"
+                raise Permanent(f"{problem}; run `CREATE SCHEMA {self.quote_name(schema)}`", code=error.code) from None
 
     async def list_other_schemas(self, schema: str) -> list[str]:
         statement = (
@@ -545,8 +568,11 @@ class Postgresql(ServerDatabase):
         return False
 
     async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
-        old = self.quote_table(schema, name)
         source = self.quote_table(schema, new)
+        if self.locate_table(schema, new)[0] != self.locate_table(schema, name)[0]:
+            return False
+        schema, name = self.locate_table(schema, name)
+        old = self.quote_table(schema, name)
         if await self.read_table_version(schema, name) is not None and not await self._try_drop_table(schema, name):
             return False
         await self.execute(
@@ -684,6 +710,7 @@ class Postgresql(ServerDatabase):
         self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
     ) -> None:
         """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
+        schema, table = self.locate_table(schema, table)
         target = self.quote_table(schema, table)
         listed = self.quote_columns(names)
         if on_conflict:
@@ -930,6 +957,7 @@ DIALECT = Dialect(
     schemes=("postgresql", "postgres"),
     port=5432,
     case_sensitive=True,
+    has_schemas=True,
     create_database=Postgresql,
     choose_column=postgresql_types.choose_column,
 )

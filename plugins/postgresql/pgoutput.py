@@ -59,12 +59,12 @@ def parse_truncate(data: bytes) -> Sequence[int]:
     return struct.unpack_from(f"!{int.from_bytes(data[START + 1 : START + 5])}I", data, START + 6)
 
 
-def parse_relation(data: bytes) -> LogRelation:
+def parse_relation(data: bytes, name_table: Callable[[str, str], str]) -> LogRelation:
+    """`name_table`: returns the name that the task gives a table, from its schema and its own name."""
     begin = data.index(0, START + 5) + 1  # after the schema
     end = data.index(0, begin)
-    # after the identity and a count
-    name = data[begin:end].decode()
-    offset = end + 4
+    name = name_table(data[START + 5 : begin - 1].decode(), data[begin:end].decode())
+    offset = end + 4  # after the identity and a count
     columns = []
     identity = []
     while offset < len(data):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from collect_node.plugin import Permanent, PluginContext, PluginOptions
 from collect_node.plugin.context import Network
@@ -33,6 +33,7 @@ from plugins.sql.url import (
     load_dialects,
     parse_database_url,
 )
+from plugins.table_names import ALL_SCHEMAS
 
 COMMAND_CONNECT_TIMEOUT = 10
 """Seconds to connect while a user waits. A server of another kind may never answer."""
@@ -101,6 +102,16 @@ class SqlOptions(PluginOptions, kw_only=True):
     def accepts_hidden_rows(self) -> bool:
         """Whether row-level security may hide rows. A source that follows a log has no such option."""
         return False
+
+    def check_schema(self, schema: str | None) -> None:
+        """Raise InvalidOption if the option `schema` asks for all schemas of a database that has none."""
+        if schema == ALL_SCHEMAS and not self.parsed_url.dialect.has_schemas:
+            raise InvalidOption("schema", "can be * only for PostgreSQL and DuckDB", remedy="remove it")
+
+    def select_all_schemas(self) -> None:
+        """Let the option `schema` of a source that names no table and no schema stand for the whole database."""
+        if self.parsed_url.dialect.has_schemas:
+            force_setattr(self, "schema", ALL_SCHEMAS)
 
     @property
     def parsed_url(self) -> DatabaseUrl:

@@ -18,6 +18,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
 from plugins.sql.coercion import ValueCheck, build_fraction_check
+from plugins.table_names import ALL_SCHEMAS, qualify_name, split_name
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -168,6 +169,19 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
         return self.declared_key or (self.key if {*self.key} <= {*self.columns} else ())
 
 
+class TableSurvey(msgspec.Struct, kw_only=True):
+    """The tables of all schemas. Their names are qualified; see `plugins.table_names`.
+
+    `tables`: those to copy, with their estimated row counts. `extension_tables`: for each extension, its tables. They
+    are left out, unless `user_rows` has a subquery that selects the rows which the user has added.
+    """
+
+    tables: dict[str, int | None] = {}
+    user_rows: dict[str, str] = {}
+    extension_tables: dict[str, list[str]] = {}
+    unreadable_schemas: list[str] = []
+
+
 class TableChange(NamedTuple):
     """New definitions for some `columns` of a table, from `Database.choose_column`.
 
@@ -279,6 +293,8 @@ class Database(abc.ABC):
 
     name: ClassVar[str]
     """The name to show in messages."""
+    default_schema: ClassVar[str] = ""
+    """The schema whose tables keep their plain names among those of all schemas. "": a database has no schemas."""
     rowid_column: ClassVar[str] = ""
     """A column that identifies the rows of a table, but is not among its columns. "": there is none."""
     nulls_last: ClassVar[bool] = False
@@ -335,7 +351,16 @@ class Database(abc.ABC):
         """Build a quoted identifier, such as "schema"."table"."""
         return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
+    def locate_table(self, schema: str | None, name: str) -> TableName:
+        """Return the real schema and name of a table. If `schema` is `ALL_SCHEMAS`, then `name` is qualified."""
+        return split_name(name, self.default_schema) if schema == ALL_SCHEMAS else (schema, name)
+
+    def qualify_table(self, schema: str, name: str) -> str:
+        """Return the name of a table among those of all schemas."""
+        return qualify_name(schema, name, self.default_schema)
+
     def quote_table(self, schema: str | None, name: str) -> str:
+        schema, name = self.locate_table(schema, name)
         return self.quote_name(schema, name) if schema else self.quote_name(name)
 
     def quote_columns(self, names: Iterable[str]) -> str:
@@ -488,6 +513,17 @@ class Database(abc.ABC):
     async def list_unreadable_tables(self, schema: str | None) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
         """List the tables that `list_tables` leaves out because their rows cannot be read, each with the reason."""
         return {}
+
+    async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
+        """List the tables of all schemas, without the sink's own. Only a dialect with a `default_schema` has it.
+
+        `with_extensions`: include the rows that the user has added to the tables of extensions.
+        """
+        raise NotImplementedError
+
+    async def create_schema(self, schema: str) -> None:
+        """Create a schema if it is missing. Others may do so at the same moment. Needs a `default_schema`."""
+        raise NotImplementedError
 
     async def list_other_schemas(self, schema: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """List the other schemas of this database that have tables."""
@@ -683,8 +719,11 @@ class Database(abc.ABC):
         action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
         return f"ON CONFLICT ({self.quote_columns(key)}) DO {action}"
 
-    def build_changing_upsert_clause(self, table: str, columns: Sequence[str], key: Sequence[str]) -> str:
+    def build_changing_upsert_clause(
+        self, schema: str | None, table: str, columns: Sequence[str], key: Sequence[str]
+    ) -> str:
         """Build an upsert clause that leaves an equal row alone, so that no trigger fires. `table` is not quoted."""
+        _, table = self.locate_table(schema, table)
         clause = self.build_upsert_clause(columns, key)
         updated = [self.quote_name(name) for name in columns if name not in key]
         if not updated or table.lower() == "excluded":

@@ -4,6 +4,7 @@ import contextlib
 
 from collect_node.plugin import PluginContext
 from plugins.sql.connection import connect_database
+from plugins.table_names import ALL_SCHEMAS, split_name
 
 
 async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple[str, str], schema: str | None) -> bool:
@@ -16,16 +17,23 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
         schema: The schema of the source's table; None for that of its connection.
 
     """
+    sink_schema = sink.options.schema
+    if schema == ALL_SCHEMAS and not names[0]:  # it includes every schema of the sink
+        sink_schema = ALL_SCHEMAS
     source_url = source.options.parsed_url
     sink_url = sink.options.parsed_url
     if source_url.path and sink_url.path:
         with contextlib.suppress(OSError):
             is_same_file = source.roots.resolve(source_url.path).samefile(sink.roots.resolve(sink_url.path))
-            return is_same_file and (schema or "main") == (sink.options.schema or "main")
+            return is_same_file and _find_file_schema(schema, names[0]) == _find_file_schema(sink_schema, names[1])
     if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
         return False
     identity = await _identify_table(source, schema, names[0])
-    return bool(identity) and identity == await _identify_table(sink, sink.options.schema, names[1])
+    return bool(identity) and identity == await _identify_table(sink, sink_schema, names[1])
+
+
+def _find_file_schema(schema: str | None, name: str) -> str:
+    return split_name(name, "main")[0] if schema == ALL_SCHEMAS else schema or "main"
 
 
 async def _identify_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:

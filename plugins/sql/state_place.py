@@ -30,7 +30,11 @@ class StatePlace(NamedTuple):
 
 
 async def locate_state(db: Database, schema: str | None) -> StatePlace:
-    """Find the state tables for a schema, or choose their place. `schema` None: that of the connection."""
+    """Find the state tables for a schema, or choose their place. `schema` None: that of the connection.
+
+    A sink with qualified names shares the state tables of the default schema.
+    """
+    schema, _ = db.locate_table(schema, "")
     survey = await db.survey_schema(schema)
     if survey is None:
         return StatePlace(schema)

@@ -74,6 +74,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """A `path` that ends in one of these names a file of this dialect instead."""
     case_sensitive: bool = False
     """Whether two tables may have names that differ only in case."""
+    has_schemas: bool = False
+    """Whether a database consists of schemas. Its `Database` then has a `default_schema`."""
     reserved_prefixes: tuple[str, ...] = ()
     """Prefixes of table names that the database keeps for itself, in lower case."""
     choose_column: Callable[[Field], Field] | None = None

@@ -308,6 +308,23 @@ async def test_a_dropped_column_leaves_a_copy_that_cannot_be_swapped(task: Repli
     assert task.sink.read_table("t") == [{"id": 1, "c": None, "d": 3, "own": 5}]
 
 
+async def test_all_schemas_are_followed(task: Replication) -> None:
+    names = ("t", "sales.t", '"sales.t"', "late.t")
+    create = "CREATE TABLE {0} (id int PRIMARY KEY, note text); INSERT INTO {0} VALUES (1, '{0}'), (2, '');"
+    await task.run_task("CREATE SCHEMA sales;" + "".join(map(create.format, names[:3])))
+    await task.run_task(
+        f"CREATE SCHEMA late; {create.format('late.t')} UPDATE sales.t SET id = 3 WHERE id = 2; DELETE FROM t;"
+        """ALTER TABLE sales.t ADD n int; INSERT INTO sales.t VALUES (4, '', 4); UPDATE "sales.t" SET note = 'x'"""
+    )
+    await task.run_task("INSERT INTO late.t VALUES (5); TRUNCATE sales.t; INSERT INTO sales.t VALUES (6)")
+    for name in names:
+        query = f"SELECT r::text FROM {name} AS r"
+        assert count_rows(task.sink, query) == count_rows(task.source, query)
+    inside = {**task.build_spec()["sink"], "url": task.source.url, "schema": "sales", "table": "copy_{stream}"}
+    with pytest.raises(ProblemError, match="would write into the tables that the source follows"):
+        await task.client.submit(task.build_spec(name="inside", sink=inside))
+
+
 async def test_a_task_does_not_follow_its_own_tables(task: Replication) -> None:
     sink = {**task.build_spec()["sink"], "url": task.source.url}
     with pytest.raises(ProblemError, match="would write into the tables that the source follows"):

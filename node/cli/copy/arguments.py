@@ -22,7 +22,7 @@ from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
 from node.cli.session import parse_value
 from node.spec import addresses
-from node.spec.addresses import SUFFIXES, split_suffix
+from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
@@ -30,10 +30,13 @@ from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
+from plugins.table_names import ALL_SCHEMAS, qualify_name
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
+_KEY_PART = re.compile(r'(?:^|\.)(?:"([^"]+)"(?=\.|$)|([^.]*))')
+"""A part of the key of `--set`. As in TOML, a part with a dot is in quotes: `streams."sales.notes".key`."""
 _COMPUTED_COLUMN = re.compile(r'\s*(?:"(?P<quoted>[^"]+)"|(?P<plain>[\w.]+))\s*=(?!=)(?P<expression>.+)', re.DOTALL)
 
 
@@ -151,6 +154,8 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         task["combine_streams"] = True
     else:
         _name_destination(sink, table, arguments, address=connections["sink"].url)
+    if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
+        sink.setdefault("schema", ALL_SCHEMAS)
     if arguments.key:
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
     if arguments.incremental:
@@ -302,12 +307,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
             raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
         source |= {"query": arguments.query} if arguments.query else {}
         return (*tables, "query" if arguments.query else stem)[0]
-    schema = arguments.schema
-    if "url" in source and option == "table" and not schema and tables and all("." in name for name in tables):
-        if len(schemas := {name.partition(".")[0] for name in tables}) > 1:
-            raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")
-        schema = schemas.pop()
-        tables = tuple(name.partition(".")[2] for name in tables)
+    schema, tables = _choose_schema(source, arguments) if option == "table" else (arguments.schema, tables)
     source |= {"schema": schema} if schema else {}
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
@@ -315,10 +315,35 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if source["plugin"] == "sql":
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
-        source |= {"schema": schema, "exclude": ["_collect_*"]}
+        source |= {"schema": schema} | ({} if schema == ALL_SCHEMAS else {"exclude": ["_collect_*"]})
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
     return PLACEHOLDER
+
+
+def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:
+    """Return the option `schema` of the source, and the names that the tables of `--table` have with it."""
+    tables = arguments.tables
+    if arguments.schema not in ("", ALL_SCHEMAS):
+        return arguments.schema, tables
+    schemas = {name.partition(".")[0] if "." in name else "" for name in tables}
+    if has_schemas(source):
+        default = find_default_schema(source)
+        is_renamed = bool(arguments.sink_table) and len(schemas) == 1 and not is_stream_pattern(min(schemas))
+        if arguments.schema or not (schemas in ({""}, {default}) or is_renamed):
+            return ALL_SCHEMAS, tuple(_shorten_name(name, default) for name in tables)
+    elif "url" not in source or "" in schemas or not tables:
+        return "", tables
+    elif len(schemas) > 1:
+        raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")
+    return schemas.pop(), tuple(name.split(".", 1)[-1] for name in tables)
+
+
+def _shorten_name(name: str, default_schema: str) -> str:
+    """Remove the default schema from the name of a table. A pattern needs it, or it would match in all schemas."""
+    schema, _, table = name.partition(".")
+    is_default = schema == default_schema and table and not is_stream_pattern(table)
+    return qualify_name(schema, table, default_schema) if is_default else name
 
 
 def _takes_one_table(sink: Table, arguments: CopyArguments) -> bool:
@@ -355,10 +380,8 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
             raise UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
     if option := find_table_option(sink["plugin"]):
         schema, dot, rest = arguments.sink_table.partition(".")
-        has_schemas = (
-            "url" in sink or sink.get("engine", SUFFIXES.get(split_suffix(sink.get("path", ""))[0])) == "duckdb"
-        )
-        sink |= {"schema": schema, option: rest} if dot and option == "table" and has_schemas else {option: name}
+        takes_schema = option == "table" and ("url" in sink or has_schemas(sink))
+        sink |= {"schema": schema, option: rest} if dot and takes_schema else {option: name}
     elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
         if PLACEHOLDER not in address:
             folder = name if PLACEHOLDER in name else name_stream_folder(sink, name)
@@ -370,7 +393,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
 def apply_setting(task: Table, setting: str) -> None:
     """Apply one `--set KEY=VALUE`. Raises UsageError."""
     key, equals, text = setting.partition("=")
-    *parents, last = key.split(".")
+    *parents, last = (quoted or plain for quoted, plain in _KEY_PART.findall(key))
     if not (equals and last):
         raise UsageError(f"--set {key}: write KEY=VALUE, such as --set 'source.delimiter=;'")
     for part in parents:

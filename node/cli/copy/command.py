@@ -24,7 +24,7 @@ def copy_data(
         RepeatedOption,
         Parameter(name=["-t", "--table"], help="A table to copy; by default all. Repeat it, or use wildcards."),
     ] = (),
-    schema: Annotated[Text, Parameter(help="The schema of the source's tables. In PostgreSQL by default public.")] = "",
+    schema: Annotated[Text, Parameter(help="Copy only this schema of the source. By default all are copied.")] = "",
     query: Annotated[Text, Parameter(help="Copy the result of this SELECT.")] = "",
     where: Annotated[RepeatedOption, Parameter(help="Copy only the rows that meet this SQL condition.")] = (),
     compute: Annotated[

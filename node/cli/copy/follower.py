@@ -20,6 +20,7 @@ from node.cli.copy.report import ProgressBars, describe_sink
 from node.cli.failures import UsageError
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
+from node.spec.addresses import reads_all_schemas
 from node.spec.streams import PLACEHOLDER, fill_stream_name
 
 STATUS_SECONDS = 60.0
@@ -163,9 +164,10 @@ class Follower(Copier):
         spec = self._job.task.spec
         is_single = spec.source.get("table") or spec.source.get("collection")
         if not is_single and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
-            remedy = (
-                f"a schema, as in --sink-table copy.{PLACEHOLDER}" if "table" in spec.sink[0] else "another database"
-            )
+            remedy = "another database"
+            if "table" in spec.sink[0]:
+                option = "--schema public " * reads_all_schemas(spec.source)
+                remedy = f"a schema, as in {option}--sink-table copy.{PLACEHOLDER}"
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._options.reload:
             raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")

@@ -28,6 +28,7 @@ from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
 from node.spec import addresses
+from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext, split_path
 from node.spec.own_tables import OWN_TABLES
@@ -37,6 +38,7 @@ from node.systems import find_table_option
 from plugins.caller import CALLER
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
+from plugins.table_names import ALL_SCHEMAS
 
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
@@ -278,7 +280,10 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
         return check_local_configs(SpecChecker(registry, context).check_file(table), list_programs(config))
     except InvalidSpec as error:
         if own := next((item for item in error.items if item.message.startswith(OWN_TABLES)), None):
-            raise UsageError(f"sink: {own.message}; choose another database, schema or table") from None
+            remedy = "choose another database, schema or table"
+            if reads_all_schemas(table["source"]):
+                remedy = "choose another database, or copy one schema into another with --schema and --sink-table"
+            raise UsageError(f"sink: {own.message}; {remedy}") from None
         raise UsageError(format_problems(error.items, draft.file)) from None
 
 
@@ -325,6 +330,8 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
     schema = table.get("schema") or (find_default_schema(table) if table["plugin"] == "sql" else table.get("database"))
+    if schema == ALL_SCHEMAS:  # its tables have the same names there
+        schema = find_default_schema(table)
     return address, route, str(schema or "")
 
 

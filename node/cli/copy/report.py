@@ -12,6 +12,7 @@ from node.cli.copy.files import shorten_paths
 from node.cli.copy.messages import translate_message
 from node.cli.failures import sanitize_text
 from plugins.caller import CALLER
+from plugins.table_names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -91,7 +92,7 @@ def describe_sink(table: Mapping[str, Any]) -> str:
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")
     for option in ("table", "collection", "hash", "list", "stream", "routing_key"):
         if name := table.get(option):
-            schema = f"{table['schema']}." if table.get("schema") else ""
+            schema = f"{table['schema']}." if table.get("schema") not in (None, ALL_SCHEMAS) else ""
             return f"{option.replace('_', ' ')} {schema}{name} of {address}"
     return address or str(table.get("program") or table["plugin"])
 

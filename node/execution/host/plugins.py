@@ -60,9 +60,10 @@ from node.execution.host.shared_rate import SharedRate, TenantResources, qualify
 from node.problems import Refused
 from node.remote.buffer_sink import BufferSink
 from node.spec import connections
+from node.spec.addresses import reads_all_schemas
 from node.spec.effective import deletes_rows, get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
-from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, list_namesakes, writes_into_source
+from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.streams import (
     bind_transform,
     fill_stream_name,
@@ -84,6 +85,7 @@ from plugins.option_decoding import (
 )
 from plugins.registry import PluginRegistry
 from plugins.site_buffer import BUFFER_SINK
+from plugins.table_names import ALL_SCHEMAS
 from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
 
 _Secret = tuple[str, tuple[str, ...] | None]
@@ -321,11 +323,15 @@ class JobPlugins:
         """A connection may have changed since the task was checked."""
         if self.job.key.kind not in ("plan", "solo", "shard"):
             return
-        source = {"table": self.stream_name} | self.spec.source
+        source = self.spec.source
+        remedy = explain_own_tables(source)
+        if not would_read_copies(source, sink):
+            schema = {"schema": ALL_SCHEMAS} if reads_all_schemas(source) else {}
+            source = {"table": self.stream_name} | schema | source
         if writes_into_source(source, sink, lambda name: used.info if (used := self.read_connection(name)) else None):
-            raise Permanent(f"{OWN_TABLES} reads; {OWN_TABLES_REMEDY}", code="options")
+            raise Permanent(f"{OWN_TABLES} reads; {remedy}", code="options")
         if self.job.key.kind != "shard" and await self._reaches_source_table(source, sink):
-            raise Permanent(f"{OWN_TABLES} reads, in the same database; {OWN_TABLES_REMEDY}", code="options")
+            raise Permanent(f"{OWN_TABLES} reads, in the same database; {remedy}", code="options")
 
     async def _reaches_source_table(self, source: dict[str, Any], sink: dict[str, Any]) -> bool:
         """Ask the databases, because one server or file can have several addresses."""

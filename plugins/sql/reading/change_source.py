@@ -35,6 +35,7 @@ from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import has_irregular_key, plan_shards
 from plugins.sql.state_place import locate_state
+from plugins.table_names import ALL_SCHEMAS
 
 KEYS_PER_STATEMENT = 200
 """Rows that `fetch_rows` reads at once."""
@@ -50,7 +51,11 @@ class SqlChangesOptions(SqlOptions):
     exclude: Annotated[list[str], about("Tables to leave out. Wildcards are allowed.", ["audit_*"])] = []
     schema: Annotated[
         str | None,
-        about("The schema of the tables (in MySQL, a database). By default that of the connection.", "public"),
+        about(
+            "The schema of the tables (in MySQL, a database). By default all tables of the database in `url`; those of "
+            "other schemas than `public` have names such as `sales.notes`.",
+            "public",
+        ),
     ] = None
     initial_snapshot: Annotated[bool, about("Whether the first run begins with the existing rows.", False)] = True
     idle_timeout: Idle = 5.0
@@ -58,6 +63,9 @@ class SqlChangesOptions(SqlOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self.check_schema(self.schema)
+        if self.schema is None and not self.table:
+            self.select_all_schemas()
         for option in ("tables", "exclude") if self.table else ():
             if getattr(self, option):
                 raise InvalidOption(option, "cannot be used with table", remedy="remove one of them")
@@ -114,11 +122,16 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
         """List the tables that the options select, without those that the task's own sink has created beside them."""
         if self.options.table:
             return [self.options.table]
-        names = await db.list_tables(self.options.schema)
+        if self.options.schema == ALL_SCHEMAS:  # the log does not tell the user's rows from those of an extension
+            names = [*(await db.survey_tables(with_extensions=False)).tables]
+        else:
+            names = [*await db.list_tables(self.options.schema)]
         own = set[str]()
         if self._task:
             with contextlib.suppress(Permanent):  # the state tables belong to another user
                 own = await self._list_own_tables(db)
+        if self.options.schema == ALL_SCHEMAS:
+            own = {db.qualify_table(db.default_schema, name) for name in own}
         return [name for name in names if self.selects_table(name) and name not in own]
 
     async def _list_own_tables(self, db: Database) -> set[str]:

@@ -14,11 +14,10 @@ primary key has NULLs, so that the batches declare none.
 """
 
 import contextlib
-import fnmatch
 import functools
 import hashlib
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -43,7 +42,7 @@ from plugins.boundary import BoundaryState, find_future_limit
 from plugins.row_security import HIDDEN_ROWS
 from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
-from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
+from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSurvey
 from plugins.sql.reading import relation
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value
@@ -63,6 +62,7 @@ from plugins.sql.reading.shards import (
 )
 from plugins.sql.reading.side_effects import require_harmless_query
 from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
+from plugins.table_names import ALL_SCHEMAS, matches_name
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
@@ -77,7 +77,12 @@ class SqlSourceOptions(SqlTableOptions):
     table: Annotated[str | None, about("A table or view.", "orders")] = None
     schema: Annotated[
         str | None,
-        about("The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"),
+        about(
+            "The schema of `table` (in MySQL, a database). Without `table`: collect all its tables. `*`: all schemas, "
+            "with names such as `sales.notes`. Without `table`, `schema` and `query`, the whole database is collected.",
+            "public",
+            "*",
+        ),
     ] = None
     exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []
     query: Annotated[str | None, about("A SELECT.", "SELECT id, total FROM orders")] = None
@@ -95,8 +100,11 @@ class SqlSourceOptions(SqlTableOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if (self.query is None) == (self.table is None and self.schema is None):
-            raise InvalidOption("table", "needs exactly one of table, schema and query", remedy="give one of them")
+        if self.query is not None and (self.table is not None or self.schema is not None):
+            raise InvalidOption("query", "cannot be used with table or schema", remedy="remove one of them")
+        self.check_schema(self.schema)
+        if self.is_whole_schema and self.schema is None:
+            self.select_all_schemas()
         if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):
             raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
 
@@ -106,7 +114,7 @@ class SqlSourceOptions(SqlTableOptions):
             yield report_ignored("exclude", "with table or query", "collect a whole schema")
 
     def excludes_table(self, name: str) -> bool:
-        return any(fnmatch.fnmatchcase(name, pattern) for pattern in self.exclude)
+        return any(matches_name(pattern, name) for pattern in self.exclude)
 
     @property
     def key_columns(self) -> list[str]:
@@ -140,6 +148,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         await super().initialize(context)
         self._db: Database | None = None
         self._probed: dict[str, Schema] = {}
+        self._survey: TableSurvey | None = None
         self._snapshots: SnapshotPlanner | None = None
         self.source_state: dict[str, Any] = {}
 
@@ -156,7 +165,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         db = await self._ensure_connected()
         schema = self.options.schema
         streams = []
-        for name, records in (await db.list_tables(schema)).items():
+        for name, records in (await self._list_tables()).items():
             try:
                 table = await db.describe_table(schema, name)
             except Permanent as error:
@@ -190,13 +199,23 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
     async def list_streams(self) -> list[str]:
         options = self.options
         db = await self._ensure_connected()
-        names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
+        names = [name for name in await self._list_tables() if not options.excludes_table(name)]
         if not names:
-            raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
+            place = "the database" if options.schema in (None, ALL_SCHEMAS) else f"the schema {options.schema!r}"
+            unreadable = ", ".join(self._survey.unreadable_schemas) if self._survey else ""
+            reason = f" that the user may read; ask for the privilege to read {unreadable}" if unreadable else ""
+            raise Permanent(f"{db.label}: {place} has no tables{reason}", code="source-missing")
         return names
 
+    async def _list_tables(self) -> Mapping[str, int | None]:
+        db = await self._ensure_connected()
+        if self.options.schema != ALL_SCHEMAS:
+            return await db.list_tables(self.options.schema)
+        self._survey = await db.survey_tables()
+        return self._survey.tables
+
     async def list_all_streams(self) -> list[str]:
-        return [*await (await self._ensure_connected()).list_tables(self.options.schema)]
+        return [*await self._list_tables()]
 
     async def list_omissions(self) -> list[str]:
         if not self.options.is_whole_schema:
@@ -204,12 +223,12 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         if unreadable := await (await self._ensure_connected()).list_unreadable_tables(self.options.schema):
             names = [f"{name} ({why})" for name, why in unreadable.items() if not self.options.excludes_table(name)]
             return [f"tables left out: {', '.join(names)}"] if names else []
-        if self.options.schema != "public":
+        if self.options.schema != ALL_SCHEMAS:
             return []
-        others = ", ".join(await (await self._ensure_connected()).list_other_schemas("public"))
-        return (
-            [f"only the schema public is copied; choose another one to copy the tables in: {others}"] if others else []
-        )
+        survey = self._survey or await (await self._ensure_connected()).survey_tables()
+        return [
+            f"the schema {name} is left out, because the user may not read it" for name in survey.unreadable_schemas
+        ]
 
     async def describe_stream(self, name: str) -> Stream:
         if self.options.is_whole_schema and not name:
@@ -388,17 +407,21 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def _describe_schema_table(self, db: Database, name: str) -> Relation:
         """Describe a table without the rows of its child tables, which are collected on their own."""
-        return await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
+        table = await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
+        if self.options.schema != ALL_SCHEMAS:
+            return table
+        self._survey = self._survey or await db.survey_tables()
+        subquery = self._survey.user_rows.get(name)
+        return msgspec.structs.replace(table, source=f"{subquery} AS {ALIAS}") if subquery else table
 
     async def _describe_shard_relation(self, context: CollectContext) -> Relation:
         """Describe the table or query that a shard reads."""
-        options = self.options
         db = await self._ensure_connected()
         if not self._combines_tables(context.request):
             return (await self._describe_relations(context.request.stream))[0]
         shard = context.shard.key
         label = shard.partition("-")[2]
-        for name in await db.list_tables(options.schema):
+        for name in await self._list_tables():
             if _make_table_label(name) == label:
                 return await self._describe_schema_table(db, name)
         raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")

@@ -117,7 +117,9 @@ class Mirror(SinkPart):
         self._held += len(records)
 
     def _name_table(self, target: _Target) -> str:
-        return name_staging_table(self.context.task, target.load, target.name) if target.load else target.name
+        if not target.load:
+            return target.name
+        return name_staging_table(self.schemas, self.context.task, target.load, target.name)
 
     async def _choose_writer(self, target: _Target, step: ChangeStep, key: Sequence[str]) -> ChangeWriter:
         if (writer := self._writers.get(target)) is not None and tuple(writer.context.key) == tuple(key):

@@ -167,7 +167,9 @@ class TableOwnership(SinkPart):
         """
         is_file = bool(self.schemas.context.options.parsed_url.path)
         claimed = f"SELECT 1 FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER} LIMIT 1"
-        for other in await self.db.list_tables(self.schemas.schema):
+        schema, _ = self.db.locate_table(self.schemas.schema, name)
+        await self.schemas.ensure_schema(name)
+        for other in (self.schemas.name_sibling(name, table) for table in await self.db.list_tables(schema)):
             is_twin = other != name and other.casefold() == name.casefold()
             if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):
                 raise build_twin_error("table", name, other)

@@ -29,6 +29,7 @@ from plugins.sql.database import (
     WriteRules,
 )
 from plugins.sql.writing.state import SHARD_COLUMN, StateTables
+from plugins.table_names import ALL_SCHEMAS, split_name
 from plugins.tables.sites import build_missing_column_error
 
 ColumnValues = Mapping[str, Sequence[Any]]
@@ -45,7 +46,7 @@ MAX_EXACT_FLOAT = 2**53
 
 
 class SchemaManager:
-    """The tables of one schema. `context`: that of the sink.
+    """The tables of one schema, or of all if their names are qualified. `context`: that of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
     selects the rows that the sink may count and delete: those of its `site`, or all rows.
@@ -59,6 +60,7 @@ class SchemaManager:
         self.site = context.site
         self.own_rows = SqlCondition(f"{db.quote_name(SITE)} = {PLACEHOLDER}", (self.site,)) if self.site else EVERY_ROW
         self._tables: dict[str, TableSchema | None] = {}
+        self._created_schemas: set[str] = set()
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
         self._declarations: dict[str, str | None] = {}
@@ -69,6 +71,19 @@ class SchemaManager:
 
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)
+
+    def name_sibling(self, name: str, sibling: str) -> str:
+        """Return the name of the table `sibling` in the schema of the table `name`."""
+        if self.schema != ALL_SCHEMAS:
+            return sibling
+        return self._db.qualify_table(split_name(name, self._db.default_schema)[0], sibling)
+
+    async def ensure_schema(self, name: str) -> None:
+        """Create the schema of a table with a qualified name, if it is missing."""
+        schema, _ = self._db.locate_table(self.schema, name)
+        if self.schema == ALL_SCHEMAS and schema and schema not in self._created_schemas:
+            await self._db.create_schema(schema)
+            self._created_schemas.add(schema)
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
@@ -158,9 +173,10 @@ class SchemaManager:
 
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
         """Find the foreign keys of a table, or with `incoming` those that refer to it."""
+        own_schema, _ = self._db.locate_table(self.schema, name)
         pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
         for key, schema, other, child, parent in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
-            pairs.setdefault((key, self._db.quote_table(schema or self.schema, other)), []).append((child, parent))
+            pairs.setdefault((key, self._db.quote_table(schema or own_schema, other)), []).append((child, parent))
         keys = []
         for (_, other), parts in pairs.items():
             child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
@@ -183,6 +199,7 @@ class SchemaManager:
         known = index_columns(self._db, table)
         try:
             if table is None:
+                await self.ensure_schema(name)
                 await db.execute(self._build_create_table(name, columns, key))
                 return True
             async with db.lock_definition(quoted_name):
@@ -277,7 +294,7 @@ class SchemaManager:
             assert table is not None
             if BATCH_COLUMN not in table.columns:
                 return [self._build_add_column(staging, self._db.choose_column(Field(BATCH_COLUMN, INT64)))]
-            index = f"{self._db.quote_name(f'{staging}_batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
+            index = f"{self._name_index(staging, 'batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
             return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
 
         await self._apply_ddl(staging, plan_ddl)
@@ -310,12 +327,15 @@ class SchemaManager:
                 f"CREATE TABLE IF NOT EXISTS {quoted_name} AS "
                 f"SELECT {listed}, {text} FROM {self.quote_table(keyed_table)} LIMIT 0"
             )
-            index = f"CREATE UNIQUE INDEX {self._db.quote_name(f'{name}_key')} ON {quoted_name} ({listed})"
+            index = f"CREATE UNIQUE INDEX {self._name_index(name, 'key')} ON {quoted_name} ({listed})"
             if table is None:
                 return [create, index]
             return [] if table.indexes else [index]
 
         await self._apply_ddl(name, plan_ddl)
+
+    def _name_index(self, table: str, suffix: str) -> str:
+        return self._db.quote_name(f"{self._db.locate_table(self.schema, table)[1]}_{suffix}")
 
     async def _apply_ddl(self, name: str, plan_ddl: Callable[[TableSchema | None], list[str]]) -> TableSchema:
         """Execute the statements of `plan_ddl` until it returns no more, and return the table."""
@@ -363,7 +383,7 @@ class SchemaManager:
                 f"{self._db.name} cannot tell such columns apart, so rename one with the transform `fields`",
                 code="column",
             )
-        for name in (table, *fields):
+        for name in (self._db.locate_table(self.schema, table)[1], *fields):
             if len(name.encode()) > self._db.max_name_bytes:
                 raise Permanent(
                     f"the name {name!r} is longer than {self._db.max_name_bytes} bytes, which {self._db.name} does not "

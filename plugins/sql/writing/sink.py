@@ -82,6 +82,7 @@ from plugins.sql.writing.state import (
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter
+from plugins.table_names import ALL_SCHEMAS
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
@@ -101,7 +102,15 @@ class SqlSinkOptions(SqlTableOptions):
             "shop_{stream}",
         ),
     ]
-    schema: Annotated[str | None, about("The schema of the table (in MySQL, a database).", "public")] = None
+    schema: Annotated[
+        str | None,
+        about(
+            "The schema of the table (in MySQL, a database). `*`: `table` includes the schema, as in `sales.notes`, "
+            'which is created if it is missing. That is the default for `table = "{stream}"` if the source reads all '
+            "schemas.",
+            "public",
+        ),
+    ] = None
     types: Annotated[
         dict[str, str],
         about(
@@ -119,6 +128,7 @@ class SqlSinkOptions(SqlTableOptions):
             raise InvalidOption("table", "is not a valid table name", allowed=allowed)
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
+        self.check_schema(self.schema)
         for word in self.types.values():
             try:
                 parse_type(word)
@@ -504,6 +514,8 @@ class SqlSink(
     async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
             options = self.options
+            if self.context.site and options.schema == ALL_SCHEMAS:
+                raise Permanent("sites may not choose the schema of a table; name one in `schema`", code="options")
             self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
             self._db.hides_details = bool(self.context.site)
             self._schemas = SchemaManager(self._db, self.context)

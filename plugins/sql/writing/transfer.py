@@ -322,7 +322,7 @@ class RowTransfer:
         rows = f"SELECT * FROM (SELECT {aliased} {self._build_staged_from_clause(table, shards)}) AS moved WHERE 1 = 1"
         frozen = (await self._schemas.read_write_rules(table)).frozen
         updated = [column for column in columns if column not in frozen]
-        end = db.build_changing_upsert_clause(table, updated, key) if key else ""
+        end = db.build_changing_upsert_clause(self._schemas.schema, table, updated, key) if key else ""
         into = db.build_insert_prefix(self._schemas.quote_table(table), db.quote_columns(columns))
         keys = await self._schemas.find_foreign_keys(table, incoming=False)
         staged = SqlCondition(self._build_staged_from_clause(table, shards), shards.values)

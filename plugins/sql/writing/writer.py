@@ -43,7 +43,7 @@ from plugins.sql.database import Column, Database, ForeignKey, TableSchema, matc
 from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SinkPart
+from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
 from plugins.sql.writing.swap import plan_swap
 
@@ -194,7 +194,7 @@ class ShardWriter(SinkPart):
         if name not in self._destinations:
             task = self.context.task
             run = self.context.run
-            staging = name_staging_table(task, run, name) if self.staged else ""
+            staging = name_staging_table(self.schemas, task, run, name) if self.staged else ""
             self.schemas.check_column_names(name, ())
             if self._key and not self.schemas.site:
                 await self.ownership.record_existing_rows(name)
@@ -598,7 +598,8 @@ class ShardWriter(SinkPart):
         names = [column.name for column in columns.values()]
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
-        on_conflict = self.db.build_changing_upsert_clause(table, updated, self._key) if self._key else ""
+        schema = self.schemas.schema
+        on_conflict = self.db.build_changing_upsert_clause(schema, table, updated, self._key) if self._key else ""
         if rows is None:
             values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
             encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
@@ -657,11 +658,12 @@ class ShardWriter(SinkPart):
 
 def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = ()) -> str:
     """Return the name of the table that records which run wrote each key last. Sites with the same `key` share it."""
-    return _name_internal_table(ownership.owner, table, *(key if ownership.schemas.site else ()))
+    name = _name_internal_table(ownership.owner, table, *(key if ownership.schemas.site else ()))
+    return ownership.schemas.name_sibling(table, name)
 
 
-def name_staging_table(task: str, run: str, table: str) -> str:
-    return _name_internal_table(task, run, table)
+def name_staging_table(schemas: SchemaManager, task: str, run: str, table: str) -> str:
+    return schemas.name_sibling(table, _name_internal_table(task, run, table))
 
 
 def _name_internal_table(*parts: str) -> str:

@@ -42,8 +42,8 @@ def test_a_database_becomes_a_lake(postgresql: str) -> None:
     assert [(table.name, table.rows, table.destination) for table in result.tables] == [
         ("empty", 0, "lake/empty"),
         ("orders", 3000, "lake/orders"),
+        ("hr.t", 0, "lake/hr%2Et"),
     ]
-    assert "hr" in result.warnings[0]
     run_psql(shop, "DELETE FROM orders WHERE id % 3 = 0; ALTER TABLE orders ALTER id TYPE numeric(9)")
     subprocess.run([COMMAND[0], "connections", "add", "shop", shop, "--local"], check=True, capture_output=True)
     assert read_result("shop", "lake/", "--table", "ord*").rows == 2000

@@ -81,10 +81,11 @@ async def test_the_network_rules_hold(base: ScratchDatabase) -> None:
         ({"url": "mysql://h/d#x", "table": "t"}, "url: must have the form"),
         ({"url": "mysql://h:port/d", "table": "t"}, "url: must have the form"),
         ({"url": "mysql://h/d", "table": "t"}, "url: must name the user"),
-        ({"url": "mysql://u@h/d"}, "table: needs exactly one of table, schema and query"),
+        ({"url": "mysql://u@h/d", "table": "t", "query": "SELECT 1"}, "query: cannot be used with table or schema"),
+        ({"url": "mysql://u@h/d", "schema": "*"}, "schema: can be * only for PostgreSQL and DuckDB"),
         (
             {"url": "mysql://u@h/d", "table": "t", "query": "SELECT 1", "key": "id"},
-            "table: needs exactly one",
+            "query: cannot be used with table",
         ),
         (
             {"url": "mysql://u@h/d", "table": "t", "password": "open"},
