@@ -20,6 +20,7 @@ from hypothesis.internal.conjecture import providers
 from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.distribution import distribute_tests
+from tests.event_loops import patch_event_loops
 
 pytest_plugins = ["tests.servers"]
 
@@ -30,6 +31,7 @@ settings.load_profile("repeatable")
 
 # A shell starts background jobs with SIGINT ignored, and their children inherit that. Some tests press Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+patch_event_loops()
 
 STATE_DIR = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE_DIR.name

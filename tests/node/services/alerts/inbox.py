@@ -1,7 +1,6 @@
 """A webhook on loopback that keeps what it gets."""
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -44,25 +43,12 @@ class WebhookInbox:
 @asynccontextmanager
 async def serve_inbox() -> AsyncIterator[WebhookInbox]:
     webhook = WebhookInbox()
-    listener = socket.create_server(("127.0.0.1", 0))
-    async with RawTestServer(webhook.handle_request, socket_factory=lambda *_: listener) as server:
+    async with RawTestServer(webhook.handle_request) as server:
         webhook.url = f"http://127.0.0.1:{server.port}"
         try:
             yield webhook
         finally:
             webhook.answering.set()
-            await _stop_accepting(listener)
-
-
-async def _stop_accepting(listener: socket.socket) -> None:
-    """Let the connections that were just accepted reach the server, while it is still open.
-
-    asyncio leaks a connection that it accepted in the turn of the loop before the server closes. The warning about it
-    would fail whichever test collects the garbage.
-    """
-    asyncio.get_running_loop().remove_reader(listener)
-    for _ in range(3):
-        await asyncio.sleep(0)
 
 
 async def configure_alerts(client: AsyncClient, changes: dict[str, Any]) -> None:
