@@ -178,6 +178,7 @@ class Source(Plugin[OptionsT]):
             node may then collect a small run at once, without scheduling its shards.
         highest_cursor: In an incremental run, `plan` may set it to the highest value of the cursor field in the whole
             source. So may `collect`, if it has seen all records. The node warns if that is below the task's cursor.
+        unique_keys: Before its first batch, `collect` may set it to the fields of each unique index of the table.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
 
@@ -212,6 +213,7 @@ class Source(Plugin[OptionsT]):
     stream_filters: ClassVar[tuple[str, ...]] = ()
     planned_bytes: int | None = None
     highest_cursor: Any = None
+    unique_keys: Sequence[tuple[str, ...]] = ()
     source_state: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **keywords: Any) -> None:

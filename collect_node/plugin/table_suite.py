@@ -18,7 +18,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Erasable, Repairable, RoutesChanges, Sink
+from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
@@ -67,14 +67,22 @@ class TableTarget(ABC):
     def describe_table(self, name: str) -> Mapping[str, str]:
         """Return the declaration of each column by its name. Empty if the table is missing, or has no columns."""
 
+    def fill_column(self, name: str, column: str, text: str) -> bool:  # noqa: ARG002 -- for subclasses
+        """Set a column of all rows, as a user would, and return True. By default the cases that need it are skipped."""
+        return False
+
 
 class SinkDriver:
-    """Drives the sink as a node does. `refused`: the errors of the records that became dead letters."""
+    """Drives the sink as a node does.
+
+    `refused`: the errors of the records that became dead letters. `warnings`: those of the sink.
+    """
 
     def __init__(self, target: TableTarget) -> None:
         self.target = target
         self.options: dict[str, Any] = {}
         self.refused: list[RecordError] = []
+        self.warnings: list[str] = []
         self._runs = 0
 
     def build_options(self) -> Any:
@@ -83,7 +91,8 @@ class SinkDriver:
 
     async def _create_sink(self, _stream: str = "") -> Sink[Any]:
         sink = self.target.sink()
-        await sink.initialize(make_context(self.build_options(), roots=self.target.roots))
+        context = make_context(self.build_options(), roots=self.target.roots)
+        await sink.initialize(replace(context, warn=self.warnings.append))
         return sink
 
     @contextlib.asynccontextmanager
@@ -394,6 +403,41 @@ async def _check_other_columns(driver: SinkDriver) -> None:
         driver.expect_rows({1: "mine", 9: "mine"}, "an upsert keeps the user's other columns", "memo")
 
 
+async def _replace_annotated_rows(driver: SinkDriver, key: tuple[str, ...]) -> bool:
+    """Replace the rows of a user's table before and after the user fills `memo`. False: the target cannot do that."""
+    driver.target.create_table(TABLE, build_schema(key, id="int64", v="int64", w="int64", memo="text"), [])
+    wide = build_schema(key, id="int64", v="int64", w="int64")
+    schema = build_schema(key, id="int64", v="int64")
+    await driver.load([{"id": 1, "v": 0, "w": 0}], "replace", wide)
+    await driver.load(_build_rows({1: 1, 2: 1}), "replace", schema)
+    driver.expect_rows({1: None, 2: None}, "a column that the task has written is not the user's", "w")
+    assert not driver.warnings, f"empty columns need no warning: {driver.warnings}"
+    if not driver.target.fill_column(TABLE, "memo", "mine"):
+        return False
+    await driver.load(_build_rows({2: 2, 3: 2}), "replace", schema)
+    driver.expect_rows({2: 2, 3: 2}, "a run replaces the rows")
+    return True
+
+
+async def _check_replace_by_key(driver: SinkDriver) -> None:
+    if await _replace_annotated_rows(driver, _KEY):
+        driver.expect_rows({2: "mine", 3: None}, "replaced rows with a key keep the user's other columns", "memo")
+        assert not driver.warnings, f"kept values need no warning: {driver.warnings}"
+
+
+async def _check_replace_without_key(driver: SinkDriver) -> None:
+    if await _replace_annotated_rows(driver, ()):
+        assert any("memo" in text for text in driver.warnings), "a sink must warn of the user's values that it drops"
+
+
+async def _check_count(driver: SinkDriver) -> None:
+    if issubclass(driver.target.sink, Comparable) and driver.target.sink.mirrors_changes:
+        await _mirror_deletion(driver)
+        async with driver.connect(changes=True) as sink:
+            count = await sink.count_copy(CopyContext(task=TASK_ID, stream=TABLE, mode="upsert", changes=True))
+        assert count in (1, None), f"count_copy gives {count} for a mirror with one row"
+
+
 async def _check_repair(driver: SinkDriver) -> None:
     if not issubclass(driver.target.sink, Repairable):
         return
@@ -499,6 +543,9 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "foreign_removal": _check_foreign_removal,
     "required_removal": _check_required_removal,
     "other_columns": _check_other_columns,
+    "replace_by_key": _check_replace_by_key,
+    "replace_without_key": _check_replace_without_key,
+    "count": _check_count,
     "repair": _check_repair,
     "upsert_then_replace": _check_upsert_then_replace,
     "kept_definition": _check_kept_definition,

@@ -93,6 +93,14 @@ def explain_kept_rows(place: str) -> str:
     )
 
 
+def explain_lost_values(place: str, columns: Iterable[str]) -> str:
+    """Return the warning of a sink that has replaced rows with values in these columns, which it does not write."""
+    return (
+        f"{place} had values in {', '.join(sorted(columns))}, which this task does not write, and they were lost with "
+        "the replaced rows; give the sink a key and the table a unique index on it, or keep them in another table"
+    )
+
+
 def merge_fields(first: Iterable[Field], second: Iterable[Field], fold_case: Callable[[str], str] = str) -> list[Field]:
     """Return columns that hold the rows of two tables. A field that has had no value so far gets no column.
 

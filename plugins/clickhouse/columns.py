@@ -39,6 +39,7 @@ class Table(msgspec.Struct, kw_only=True):
         partitioned_by: Its partition key as SQL.
         native: Column -> its type as SQL.
         computed: The columns that take no values.
+        defaulted: The columns that have a DEFAULT.
         feeds: The materialized views that an insert into it would fill.
 
     """
@@ -52,6 +53,7 @@ class Table(msgspec.Struct, kw_only=True):
     schema: Schema = Schema()
     native: dict[str, str] = {}
     computed: set[str] = set()
+    defaulted: set[str] = set()
     feeds: list[str] = []
 
 
@@ -85,6 +87,7 @@ async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Tab
             table.schema = Schema((*table.schema.fields, field), table.schema.key + (name,) * is_key)
             table.native[name] = native
             table.computed |= {name} if default in ("ALIAS", "MATERIALIZED") else set()
+            table.defaulted |= {name} if default == "DEFAULT" else set()
     return tables
 
 

@@ -302,6 +302,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 remedy = f"to load it again, run `{self.context.refresh_command}`"
                 raise Permanent(f"the rows that were loaded for {name!r} are gone; {remedy}", code="sink-behind")
             await self._claim_mirror(name, write)
+            replaced = StagedWrite(name, write.layout, (), replaces=True)
+            await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
             transfer = Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True)
             if self.context.site:
                 visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
@@ -320,6 +322,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         """Commit the state that `advance` has changed, with the writes that it returns; nothing if it returns None."""
         store = preparer.store
         prepared = list[tuple[Transfer, int]]()
+        written: list[tuple[str, Sequence[str]]] = []
         valid_for = None
         while True:
             state = await store.load_state()
@@ -336,10 +339,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                     if (await store.read_state()).number == number:
                         raise
                     continue  # another writer may have finished the same work, and dropped its tables
+                written = [(write.visible or write.name, write.columns) for write in writes]
             for transfer, rows in prepared:
                 state.transfers.append(transfer)
                 state.min_rows[transfer.name] = rows
                 state.alterations += bool(transfer.replaces or transfer.added)
+            for name, columns in written:
+                state.record_columns(name, columns)
             if await store.commit_state(state):
                 return
             valid_for = alterations if state.alterations == alterations else None
@@ -471,6 +477,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
             ) as blocks:
                 async for block in blocks:
                     yield Batch(copy.stream, Columns(block), None, None, block.nbytes, schema=table.schema)
+
+    async def count_copy(self, copy: CopyContext) -> int | None:
+        stored = await find_storage(self._db, name := self._name_table(copy.stream))
+        if stored is None:
+            return 0
+        is_exact = stored.name != name or stored.engine == "MergeTree"  # merges change the rows of other engines
+        return await self._db.count_rows(quote_name(name)) if is_exact else None
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Commit newer versions of the rows. The positions stay as they are."""

@@ -15,6 +15,7 @@ table gone, and so cannot undo later commits.
 
 import hashlib
 import secrets
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -70,6 +71,7 @@ class State(Journal[StagedRows], omit_defaults=True):
         transfers, garbage: What remains to be done for this commit; the tables to drop afterwards.
         alterations: Counts the commits after which a table that was prepared earlier is no longer valid.
         sweeps: Counts the commits that have dropped all uncommitted staging tables.
+        written: Table -> the columns that the task has ever written there.
 
     """
 
@@ -81,6 +83,10 @@ class State(Journal[StagedRows], omit_defaults=True):
     garbage: list[str] = []
     alterations: int = 0
     sweeps: int = 0
+    written: dict[str, list[str]] = {}
+
+    def record_columns(self, table: str, columns: Sequence[str]) -> None:
+        self.written[table] = sorted({*self.written.get(table, ()), *columns})
 
 
 class StateStore:

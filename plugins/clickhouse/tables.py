@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import build_foreign_rows_error
+from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -53,6 +53,8 @@ class StagedWrite:
         replaces: The stored rows are discarded. With `starts_over`, so are the columns, if the sink has made them.
         continues: The rows are incomplete without the stored ones.
         visible: For a load: the table that it will replace.
+        columns: The names of the staged columns, once the transfer is prepared.
+        kept: The user's columns, whose values are copied from the replaced rows with the same key.
 
     """
 
@@ -65,6 +67,8 @@ class StagedWrite:
     is_load: bool = False
     continues: bool = False
     visible: str = ""
+    columns: Sequence[str] = ()
+    kept: Sequence[str] = ()
 
 
 async def find_storage(db: Connection, name: str) -> Table | None:
@@ -99,6 +103,14 @@ def count_lasting_rows(table: Table) -> int:
 def _rank_rows(state: State, order: int) -> int:
     """Return the high half of `VERSION` for a staging table: a later commit wins, and within it a later table."""
     return ((state.number + 1) << 24) + order
+
+
+def _match_filled(field: Field) -> str:
+    """Return the condition that a column has another value than an insert gives it by itself."""
+    name = quote_name(field.name)
+    return (
+        f"{name} IS NOT NULL" if field.nullable else f"toString({name}) != toString(defaultValueOfArgumentType({name}))"
+    )
 
 
 def _require_types(stored: Table, fields: Sequence[Field]) -> None:
@@ -187,6 +199,8 @@ class TablePreparer:
         if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
             raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
         await self.claim_table(write, stored)
+        write.columns = sorted({name for table in staged.values() for name in table.native})
+        write.kept = await self.choose_kept_columns(write, stored, [*staged.values()], state)
         if self.context.site and not write.is_load:
             return await self.prepare_partition(write, [*staged.values()], state)
         if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
@@ -214,6 +228,32 @@ class TablePreparer:
             raise Retryable(f"rows that were prepared for table {write.name!r} are missing", code="sink-lost")
         kept = 0 if replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
         return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
+
+    async def choose_kept_columns(
+        self, write: StagedWrite, stored: Table | None, staged: Sequence[Table], state: State
+    ) -> list[str]:
+        """Return the user's columns whose values replaced rows keep by key. Warn of the values that are lost."""
+        if stored is None or not (write.replaces and staged and write.name in state.written):
+            return []
+        own = {*state.written[write.name], *stored.computed, *(name for table in staged for name in table.native)}
+        others = [field for field in stored.schema.fields if field.name not in own]
+        table = quote_name(stored.name)
+        site = f" AND {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
+        is_remade = write.layout or site or (write.starts_over and stored.is_made)
+        has_key = all(name in stored.native and name in part.native for name in write.key for part in staged)
+        if others and write.key and has_key and not is_remade:
+            key = ", ".join(map(quote_name, write.key))
+            if not await self.db.count_rows(f"(SELECT 1 FROM {table} GROUP BY {key} HAVING count() > 1)"):
+                return [field.name for field in others]
+        filled = [
+            field.name
+            for field in others
+            if field.name not in stored.defaulted
+            if await self.db.count_rows(f"{table} WHERE {_match_filled(field)}{site}")
+        ]
+        if filled:
+            self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
+        return []
 
     async def prepare_partition(
         self, write: StagedWrite, sources: list[Table], state: State
@@ -313,13 +353,30 @@ class TablePreparer:
         where = f"{VERSION} < {end}"
         if staged is None or await self.db.count_rows(f"{staged.name} WHERE {where}") != count:
             raise Retryable(f"rows that were staged for table {write.name!r} are missing", code="sink-lost")
-        if count:
-            await self._copy_rows(staged, transfer, fields, f"bitShiftLeft(toUInt128({rank}), 64) + {VERSION}", where)
+        version = f"bitShiftLeft(toUInt128({rank}), 64) + {VERSION}"
+        if count and write.kept:
+            key = ", ".join(map(quote_name, write.key))
+            old = f"(SELECT {key}, {', '.join(map(quote_name, write.kept))} FROM {quote_name(write.name)}) AS old"
+            join = f"LEFT JOIN {old} USING ({key})"
+            await self._copy_rows(staged, transfer, fields, version, where, join=f"SEMI {join}", joined=write.kept)
+            await self._copy_rows(staged, transfer, fields, version, where, join=f"ANTI {join}")
+        elif count:
+            await self._copy_rows(staged, transfer, fields, version, where)
 
     async def _copy_rows(
-        self, source: Table, transfer: Transfer, fields: list[Field], version: str, where: str
+        self,
+        source: Table,
+        transfer: Transfer,
+        fields: list[Field],
+        version: str,
+        where: str,
+        *,
+        join: str = "",
+        joined: Sequence[str] = (),
     ) -> None:
+        """`joined`: the columns that are taken from the other table of the `join`."""
         values = {VERSION: version, DELETED: DELETED} if transfer.layout else {}
+        values |= {name: name for name in map(quote_name, joined)}
         floats = {field.name for field in fields if field.type == types.FLOAT64}
         precise = {field.name for field in fields if format_type(field.type).startswith("DateTime64(9")}
         for field in source.schema.fields:
@@ -332,5 +389,5 @@ class TablePreparer:
                 values[name] = f"accurateCast({name}, 'Nullable(Float64)')" if may_round else name
         await self.db.execute(
             f"INSERT INTO {transfer.prepared} ({', '.join(values)}) "
-            f"SELECT {', '.join(values.values())} FROM {quote_name(source.name)} WHERE {where}"
+            f"SELECT {', '.join(values.values())} FROM {quote_name(source.name)} {join} WHERE {where}"
         )

@@ -16,12 +16,12 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_same_column_error
-from collect_node.plugin.tables import DELETED_AT
+from collect_node.plugin.tables import DELETED_AT, explain_lost_values
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.staging import FIELD_ID, describe_file, encode_keys, number_rows, split_partitions, write_parquet
-from plugins.lakes.state import PendingCommit, StagedFile
+from plugins.lakes.state import PendingCommit, StagedFile, StagedRows
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
 
 MAX_KEYS = 1_000_000
@@ -177,8 +177,10 @@ class TableEdit:
         marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
         overwritten = {*written, *marks, *map(str.lower, staged.key)}
         kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
+        match_key = staged.key
         if pending.replaces:
             self._files = {}
+            match_key = staged.key or self._choose_match_key(staged, kept)
         if staged.columns:
             self._partition = staged.partition
         if old != self._schema.fields[: len(old)]:
@@ -190,10 +192,25 @@ class TableEdit:
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
             for group in _group_items(described, lambda item: item[1].rows, MAX_KEYS):
                 earlier = [*(self._stored if pending.replaces else self._files).values()]
-                self._apply_files(self._copy_kept_values(group, staged.key, kept, earlier), staged.key)
+                self._apply_files(self._copy_kept_values(group, match_key, kept, earlier), staged.key)
             if end < len(files):
                 self._truncate_table()
             files = files[end + 1 :]
+
+    def _choose_match_key(self, staged: StagedRows, kept: Sequence[str]) -> Sequence[str]:
+        """Return the key by which replaced rows keep their values in the columns `kept`. Warn if there is none."""
+        filled: set[str] = set()
+        for file in self._stored.values() if kept and staged.files else ():
+            for rows in self._read_rows(file, kept):
+                filled.update(name for name in kept if rows[name].null_count < len(rows))
+        key = staged.source_key
+        if filled and key and {*key} <= {*self._arrow.names} - {*kept}:
+            keys = encode_keys(pa.concat_tables([self._read_columns(file, key) for file in self._stored.values()]), key)
+            if pc.count_distinct(keys).as_py() == len(keys):
+                return key
+        if filled:
+            self._table.context.warn(explain_lost_values(f"the table {self._table.options.path}", filled))
+        return ()
 
     def _widen_other_files(self) -> None:
         """Give the files of the other sites the new types. They stay out of `_files`, so nothing else touches them."""

@@ -164,7 +164,9 @@ class TablePublisher:
                 return record
             edit = TableEdit(table, snapshot, schema)
             try:
-                edit.apply_commit(commit, record.written)
+                is_handed_over = commit.replaces and not (record.marker or commit.staged.key)
+                old_names = [field.name.lower() for field in schema.fields] if is_handed_over else []
+                edit.apply_commit(commit, [*record.written, *old_names])
             except FileNotFoundError as error:  # another node has been faster, and has removed the staged files
                 table.store.remove_files(edit.written)
                 if (now := table.load()) and now.version != (snapshot and snapshot.version):

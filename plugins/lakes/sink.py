@@ -258,6 +258,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if not (batch.records or batch.schema.fields) or (batch.removes and not await self._may_remove_rows(name)):
             return
         buffer = await self._get_buffer(batch)
+        buffer.source_key = self._shard.key or batch.schema.key
         rows, deletes = buffer.convert_batch(batch, is_delete=batch.removes)
         if self._shard.version_field and buffer.key:
             from plugins.lakes.copies import refuse_outdated_rows
@@ -512,6 +513,12 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         tables = read_live_rows(table, await self._run(table.load), copy, selection)
         while (rows := await self._run(next, tables, None)) is not None:
             yield Batch(copy.stream, Columns(rows), None, None)
+
+    async def count_copy(self, copy: CopyContext) -> int | None:
+        snapshot = await self._run((await self._open_copy(copy)).load)
+        if snapshot is None:
+            return 0
+        return snapshot.rows if snapshot.schema.index_fields().keys().isdisjoint((DELETED_AT, CHANGE)) else None
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         from plugins.lakes.copies import repair_rows

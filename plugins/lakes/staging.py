@@ -148,6 +148,7 @@ class RowBuffer:
         self._snapshot = snapshot
         self._partition = partition
         self.key = stored.key
+        self.source_key: Sequence[str] = ()
         self._drops_changes = is_mirror and choose_on_delete(table.options.on_delete, changes=True) == "delete"
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
@@ -297,7 +298,12 @@ class RowBuffer:
         columns = format_columns(self._list_columns(), ())
         key = self.spell_names(self.key)
         return StagedRows(
-            columns=columns, written=sorted(self._written), key=key, partition=self._partition, files=files
+            columns=columns,
+            written=sorted(self._written),
+            key=key,
+            source_key=self.spell_names(self.source_key),
+            partition=self._partition,
+            files=files,
         )
 
     def discard_files(self) -> None:

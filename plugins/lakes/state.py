@@ -40,11 +40,13 @@ class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
     """The `files` for one table, in order.
 
     `columns`: what they need, as `format_columns` spells it. `written`: the columns that the source has, in lower case.
+    `source_key`: the primary key of the source, by which replaced rows keep the values of the user's columns.
     """
 
     columns: Sequence[str] = ()
     written: Sequence[str] = ()
     key: Sequence[str] = ()
+    source_key: Sequence[str] = ()
     partition: Sequence[str] = ()
     files: Sequence[StagedFile] = ()
 

@@ -262,7 +262,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def publish(self, run: RunSummary) -> None:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            await publish_run(target, run, self.context.site)
+            await publish_run(target, run, self.context)
             if (
                 run.key
                 and run.replaces
@@ -307,6 +307,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             async with contextlib.aclosing((await self._open_copy(copy)).read_documents(selection)) as batches:
                 async for batch in batches:
                     yield batch
+
+    async def count_copy(self, copy: CopyContext) -> int:
+        with translate_mongo_errors(self.options):
+            collection = await self._open_copy(copy)
+            return await collection.target.count_documents(collection.live)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)

@@ -23,16 +23,17 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Permanent, PluginContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.runs import (
     Publication,
     build_superseded_error,
     decide_publication,
     rank_run,
 )
-from collect_node.plugin.tables import build_foreign_rows_error
+from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
-from plugins.mongodb.sites import TASKS, find_replaced
+from plugins.mongodb.sites import TASKS, find_replaced, match_site
+from plugins.mongodb.upserts import FIELDS, UpsertTarget, select_fields
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"
@@ -93,17 +94,20 @@ class StagingCollection:
         return count, commit_id if count else None
 
 
-async def publish_run(target: Collection, run: RunSummary, site: str) -> None:
+async def publish_run(target: Collection, run: RunSummary, plugin: PluginContext) -> None:
     """Add the finished shards of a run to the target, or replace the target's documents by them."""
     runs = target.database[RUNS]
     run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
-        await _publish_staged_records(target, run, run_document, site)
+        await _publish_staged_records(target, run, run_document, plugin)
     if run.complete:
         await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
 
 
-async def _publish_staged_records(target: Collection, run: RunSummary, run_document: dict[str, Any], site: str) -> None:
+async def _publish_staged_records(
+    target: Collection, run: RunSummary, run_document: dict[str, Any], plugin: PluginContext
+) -> None:
+    site = plugin.site
     runs = target.database[RUNS]
     if run_document["state"] == "dropped":
         if run.replaces:
@@ -119,7 +123,12 @@ async def _publish_staged_records(target: Collection, run: RunSummary, run_docum
     if replaces and is_first and not site and await _has_foreign_documents(target, run.task):
         raise build_foreign_rows_error(f"the collection {target.name!r}")
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
-    if not await _move_staged_records(target, run, run_document, site, replaces=replaces) or not run.complete:
+    has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
+    kept = await _plan_kept_values(target, run, plugin) if replaces and has_own_documents else []
+    if (
+        not await _move_staged_records(target, run, run_document, site, replaces=replaces, kept=kept)
+        or not run.complete
+    ):
         return
     await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
     await get_staging_collection(target, run.task, run.run).drop()
@@ -136,10 +145,39 @@ async def _has_foreign_documents(target: Collection, task: str) -> bool:
     return not is_own and await target.find_one({}, {"_id": 1}) is not None
 
 
+async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
+    """Return the steps that give each record the user's fields of the document that it replaces, or else warn."""
+    others = await UpsertTarget(target, run.task).find_other_fields(match_site(plugin.site))
+    if not others:
+        return []
+    written = await target.database[FIELDS].distinct("_id.field", {"_id.collection": target.name})  # by any task
+    others = [name for name in others if name not in written]
+    sample = await get_staging_collection(target, run.task, run.run).find_one()
+    if not (others and sample):
+        return []
+    indexes = (await target.index_information()).values()
+    unique = [index["key"][0][0] for index in indexes if index.get("unique") and len(index["key"]) == 1]
+    key = next((name for name in (*unique, "_id") if name in sample["record"]), None)
+    if key is None or plugin.site:
+        plugin.warn(explain_lost_values(f"the collection {target.name!r}", others))
+        return []
+    old_values = {"$ifNull": [select_fields(others, {"$arrayElemAt": ["$old", 0]}), {}]}
+    return [
+        {"$lookup": {"from": target.name, "localField": f"record.{key}", "foreignField": key, "as": "old"}},
+        {"$set": {"record": {"$mergeObjects": ["$record", old_values]}}},
+    ]
+
+
 async def _move_staged_records(
-    target: Collection, run: RunSummary, run_document: dict[str, Any], site: str, *, replaces: bool
+    target: Collection,
+    run: RunSummary,
+    run_document: dict[str, Any],
+    site: str,
+    *,
+    replaces: bool,
+    kept: Sequence[dict[str, Any]],
 ) -> bool:
-    """Return False if another node has published this run, or a newer one, in the meantime."""
+    """Return False if another node has published this run, or a newer one. `kept`: see `_plan_kept_values`."""
     from pymongo.errors import OperationFailure
 
     commit_ids = await _list_commit_ids(target, run)
@@ -154,6 +192,7 @@ async def _move_staged_records(
     merge = {"$merge": {"into": target.name, "whenMatched": "replace"}}
     steps: list[dict[str, Any]] = [
         {"$match": {"mark": {"$in": commit_ids}}},
+        *kept,
         {"$replaceWith": {"$mergeObjects": [{"_id": "$_id"}, "$record"]}},
         {"$unionWith": {"coll": RUNS, "pipeline": [{"$match": late}, fails]}},
         {"$out": target.name} if replaces and not site else merge,

@@ -63,10 +63,10 @@ def _match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
             yield {field: {"$in": [key[field] for key in keys]} for field in keys[0]}
 
 
-def select_fields(names: Sequence[str]) -> dict[str, Any]:
+def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, Any]:
     """Build the expression for a document with only these fields. Their names may have dots."""
     is_listed = {"$in": ["$$this.k", {"$literal": [*names]}]}
-    return {"$arrayToObject": {"$filter": {"input": {"$objectToArray": "$$ROOT"}, "cond": is_listed}}}
+    return {"$arrayToObject": {"$filter": {"input": {"$objectToArray": document}, "cond": is_listed}}}
 
 
 @dataclasses.dataclass(eq=False)

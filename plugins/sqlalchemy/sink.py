@@ -157,6 +157,9 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
             async for batch in batches:
                 yield batch
 
+    async def count_copy(self, copy: CopyContext) -> int:
+        return await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).count_rows(None))
+
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         return await self._run(lambda writer: writer.repair_copy(copy, repair))
 

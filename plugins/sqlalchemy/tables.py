@@ -89,7 +89,7 @@ class DestinationTable:
                 raise build_missing_column_error(name)
             self._own_rows = [self._columns[SITE] == context.site]
 
-    def count_rows(self, limit: int) -> int:
+    def count_rows(self, limit: int | None) -> int:
         if self.table is None:
             return 0
         own = self._own_rows
@@ -276,8 +276,9 @@ class DestinationTable:
         grown = 0
         for chunk in (chunk for chunk in chunks if chunk.rows):
             columns = self._load_columns(chunk, self.schema.fields)
+            filled = self._track_filled(task, columns)
             if key:
-                replaced = [*(column.name.lower() for column in self.own.columns), *self._track_filled(task, columns)]
+                replaced = [*(column.name.lower() for column in self.own.columns), *filled]
                 columns = {name: [None] * len(chunk.rows) for name in replaced} | columns
             columns = {name: self._encode_values(name, values) for name, values in columns.items()}
             names = [self._columns[name].key for name in columns]
@@ -298,6 +299,19 @@ class DestinationTable:
         known = {*filled.get(self.name, ()), *written}
         filled[self.name] = sorted(known & {name.lower() for name in self.foreign})
         return [name for name in filled[self.name] if self._columns[name].nullable]
+
+    def list_user_values(self, task: str, chunks: Iterable[Chunk]) -> list[str]:
+        """List the columns that have values, although no default, no earlier run and none of the chunks fills them."""
+        own = self._state.get_task(task).filled.get(self.name, ())
+        others = [self._columns[name.lower()] for name in sorted(self.foreign) if name.lower() not in own]
+        filled = [
+            column.name
+            for column in others
+            if column.server_default is None and not column.primary_key
+            if self._db.scalar(sa.select(sa.func.count(column)).where(*self._own_rows))
+        ]
+        written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
+        return [name for name in filled if name.lower() not in written]
 
     def _encode_values(self, name: str, values: list[Any]) -> list[Any]:
         own = next(field.type for field in self.schema.fields if field.name.lower() == name)

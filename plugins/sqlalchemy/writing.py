@@ -39,6 +39,7 @@ from collect_node.plugin.journal import RunEntry, TableChange
 from collect_node.plugin.tables import (
     build_foreign_rows_error,
     explain_kept_rows,
+    explain_lost_values,
 )
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
@@ -346,6 +347,7 @@ class Writer:
                 staged = self._get_load(state.get_task(self._shard.task), name, swap.step.load)
                 fields = staged.columns
                 key = staged.key
+                self._warn_of_lost_values(table, self._shard.task, staged, starts_over=True)
             fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
             table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
@@ -367,6 +369,25 @@ class Writer:
         chunks = self._store.read_chunks(staged.rows)
         self._write_rows(state, self._shard.task, table, chunks, staged.key)
         del task.loads[table.name]
+
+    def _choose_merge_key(self, table: DestinationTable, task: str, change: TableChange[int]) -> list[str]:
+        """Return the key by which replaced rows are updated in place, which keeps the values of the user's columns."""
+        if change.key or not (table.stored.key and table.list_user_values(task, self._store.read_chunks(change.rows))):
+            return change.key
+        key = {*map(str.lower, table.stored.key)}
+        chunks = self._store.read_chunks(change.rows)
+        is_written = all(key <= {field.name.lower() for field in chunk.fields} for chunk in chunks)
+        return [*table.stored.key] if is_written else []
+
+    def _warn_of_lost_values(
+        self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
+    ) -> None:
+        """A table that the sink has made loses the user's columns when it starts over."""
+        is_remade = starts_over and table.own.is_made and not self._context.site
+        if not (change.rows and table.foreign) or (not is_remade and self._choose_merge_key(table, task, change)):
+            return
+        if filled := table.list_user_values(task, self._store.read_chunks(change.rows)):
+            self._context.warn(explain_lost_values(f"table {table.name!r}", filled))
 
     def _delete_replaced_rows(
         self, state: TargetState, task: str, table: DestinationTable, change: TableChange[int]
@@ -417,10 +438,12 @@ class Writer:
                 change.replaces = False
             if change.replaces:
                 self._require_ownership(table, run.task)
+                self._warn_of_lost_values(table, run.task, change, starts_over=change.starts_over)
             table.prepare_columns(change.columns, change.key, starts_over=change.replaces and change.starts_over)
         state.tasks[run.task] = task
         for table, change in tables:
             if change.replaces:
+                change.key = self._choose_merge_key(table, run.task, change)
                 self._delete_replaced_rows(state, run.task, table, change)
             self._write_rows(state, run.task, table, self._store.read_chunks(change.rows), change.key)
 

@@ -208,6 +208,32 @@ async def compute_fingerprint(job: Job, target: Target, previous: str) -> str:
         await sink.shutdown()
 
 
+@pytest.mark.parametrize("kind", ["sqlite", "sqlalchemy"])
+async def test_a_refresh_asks_before_it_deletes_added_rows(job: Job, kind: str) -> None:
+    target = build_target(kind, job.root)
+    await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, target.sink)
+    assert (await job.run(full_refresh=True)).state == "succeeded"
+    file = job.root / (target.sink.get("path") or target.sink["url"]).rpartition("/")[2]
+    run_sqlite(file, "INSERT INTO orders VALUES (9, 'mine')")
+    with pytest.raises(Unconfirmed, match="somebody else"):
+        await job.run(full_refresh=True)
+    assert target.read_ids() == [1, 2, 9]
+
+
+@pytest.mark.parametrize("has_streams", [False, True])
+async def test_a_warning_of_the_publish_step_is_shown(job: Job, table: Target, *, has_streams: bool) -> None:
+    source = {"plugin": "csv", "path": job.write("csv", CSV)}
+    sink = table.sink
+    if has_streams:
+        run_sqlite(job.root / "tables.db", "CREATE TABLE orders AS SELECT 1 AS id")
+        source = {"plugin": "sql", "path": "tables.db", "schema": "main"}
+        sink = sink | {"table": "{stream}"}
+    assert not (await job.submit(source, sink)).warnings
+    for statement in ("ALTER TABLE orders ADD memo text", "UPDATE orders SET memo = 'mine'"):
+        run_sqlite(job.root / table.sink["path"], statement)
+    assert "had values in memo" in " ".join((await job.run()).warnings)
+
+
 async def test_a_compaction_of_a_lake_table_is_not_an_edit(job: Job) -> None:
     lake = build_target("delta", job.root)
     await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, lake.sink)

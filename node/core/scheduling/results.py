@@ -343,6 +343,7 @@ class ResultRecorder:
             return
         if shard is run.step:
             run.published = True
+            run.shards.add_totals(Totals(warnings=shard.totals.warnings))
             if run.list_failed_shards():
                 self.finish_run(task, run, "failed", error=_describe_failure(run))
             else:

@@ -54,7 +54,7 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 
 
 class Inspection(msgspec.Struct):
-    """`warnings`: about data that the source leaves out."""
+    """`warnings`: about data that the source leaves out, and copies that cannot be read back."""
 
     streams: list[InspectedStream]
     warnings: list[str] = []
@@ -113,7 +113,7 @@ class TaskInspector:
             )
             for stream in streams
         ]
-        return Inspection(inspected, warnings)
+        return Inspection(inspected, [*warnings, *self._plugins.notices.warnings])
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
         if self._plugins.captures_changes:
@@ -172,7 +172,7 @@ class TaskInspector:
             if is_foreign is not None:
                 content = replace(content, is_foreign=is_foreign)
             identity = decode_identity(content.history.identity)
-            is_edited = self._call.compare and await is_copy_edited(sink, task, content, identity)
+            is_edited = self._call.compare and await is_copy_edited(self._plugins, sink, content, identity)
             copied_rows = self._call.copied_rows.get(plugins.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)

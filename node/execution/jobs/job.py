@@ -147,7 +147,7 @@ class JobRun:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
-                return {"state": "done"}
+                return {"state": "done", "counts": JobCounts(warnings=self.plugins.notices.warnings)}
             case "steps":
                 return await self._run_steps()
             case "warm":

@@ -71,7 +71,8 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
         identity = decode_identity(content.history.identity)
         if content.is_foreign or await has_added_rows(sink, task, copied_rows):
             return True
-        return await is_copy_edited(sink, task, content, identity)
+        warnings = plugins.notices.warnings  # another one means that the fingerprint cannot be read
+        return await is_copy_edited(plugins, sink, content, identity) or plugins.notices.warnings != warnings
     finally:
         await sink.shutdown()
 

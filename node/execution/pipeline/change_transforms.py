@@ -148,6 +148,8 @@ class TableTransforms(TracedTransforms):
         self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
         self._needs_key = any(table.get("mode") == "upsert" for table in plugins.spec.sink)
+        self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
+        self._has_whole_key = False
         self._has_warned = False
         self._source_key: tuple[str, ...] = ()
         self._key: tuple[str, ...] = ()
@@ -221,6 +223,8 @@ class TableTransforms(TracedTransforms):
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
+        elif batch.change is not None and self._mirrors and self._key and not {*self._source_key} <= {*self._key}:
+            self._warn_of_repeated_keys(rows.stream, result.records)
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
         if not names:  # as in a comparison
@@ -370,14 +374,30 @@ class TableTransforms(TracedTransforms):
         """Raise Permanent unless these results could be deleted if the log had only the keys of their rows."""
         if self._source_key and not self.verify_keys(rows, self._source_key, results, self._key):
             raise self._explain_unknown_keys(rows)
+        if self._may_drop_rows and self._needs_key and len(self._source_key) > 1 and rows.records:
+            self._require_whole_key(rows)
 
-    def _explain_unknown_keys(self, rows: Batch) -> Permanent:
+    def _require_whole_key(self, rows: Batch) -> None:
+        """Raise Permanent if the key lacks a part of the primary key. A dropped row would delete its namesakes."""
+        if not (self._has_whole_key or self.is_opaque or self.derives_key(rows, self._source_key, self._key)):
+            raise self._explain_unknown_keys(rows, f"the rows that share its key {', '.join(self._key)} cannot be told")
+        self._has_whole_key = True
+
+    def _warn_of_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
+        if len(collect_identities(results, self._key)) < len(results):
+            self._task.warn(
+                f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of them, "
+                "and loses it when any of them is deleted; set key to the fields that identify a row"
+            )
+
+    def _explain_unknown_keys(self, rows: Batch, problem: str = "") -> Permanent:
         remedy = (rows.change and rows.change.old_rows_remedy) or "make the log hold whole old rows"
         several = self._task.binder.has_several_streams
         key = f"its key {', '.join(self._key)}" if self._needs_key else "its rows after the transforms"
+        problem = problem or f"{key} cannot be found"
         return Permanent(
             f"table {rows.stream}: the log has only the {', '.join(self._source_key)} of a changed or deleted row, and "
-            f"{key} cannot be found from that. Keep the primary key as the key; or {remedy}, and then run "
+            f"{problem} from that. Keep the primary key as the key; or {remedy}, and then run "
             f"`{self._task.format_run_command('--full-refresh', rows.stream if several else '')}`",
             code="key",
         )

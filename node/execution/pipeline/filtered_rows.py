@@ -9,18 +9,22 @@ Python function, is taken to leave the key as it is. Once it is seen to change o
 nothing any more, and warns instead. A row that a transform rejects keeps its earlier version.
 
 A source without a primary key may repeat a key, and then its latest version decides. If the source has another primary
-key, several of its rows may share the key of the sink. A row that has passed is then never removed by the same shard.
+key, several of its rows may share the key of the sink. A stored row is then only removed if it has the primary key of a
+dropped row. The run warns if it cannot tell, or if it removes a key that several rows of a table were seen to share.
 """
 
 import contextlib
 from collections.abc import Collection, Sequence
+from uuid import UUID
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Record, Schema, Stream
+from collect_node.plugin import Batch, Comparable, Record, Schema, Stream
 from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.stored_rows import read_rows_by_key
 from node.execution.pipeline.traced_transforms import (
     Identity,
     TracedTransforms,
@@ -32,10 +36,13 @@ from node.execution.pipeline.traced_transforms import (
 )
 from node.execution.pipeline.versions import MAX_REMEMBERED_KEYS, is_older, list_values, parse_version
 from node.spec import streams
-from node.spec.effective import keeps_rows
+from node.spec.effective import deletes_rows, keeps_rows
 
 _CHANGED_KEY = "(a transform changes the key)"
-"""The name by which `BoundNames` remembers that for a stream."""
+_REPEATED_KEY = "(several rows have the same key)"
+"""The names by which `BoundNames` remembers these facts for a stream."""
+_PLAIN_CLASSES = (int, str, UUID)
+"""Every sink gives such values back as they were written."""
 
 
 class FilteredRows:
@@ -48,7 +55,10 @@ class FilteredRows:
         self._key = plugins.drop_site_field(key)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
         self._transforms = TracedTransforms(plugins)
-        self._is_unordered = plugins.registry.get_source(plugins.source).repeats_keys
+        source = plugins.registry.get_source(plugins.source)
+        self._is_unordered = source.repeats_keys
+        self._reads_tables = source.reads_tables
+        self._asks_for_deletes = all(deletes_rows(plugins.spec.sink[index]) for index in indexes)
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[Identity] = set()
         """The keys that this shard has written, where they matter."""
@@ -56,23 +66,30 @@ class FilteredRows:
     async def open(self) -> None:
         await self._transforms.open()
 
-    def find_removals(self, batch: Batch, result: Batch, rejected: int) -> tuple[Batch, Batch | None]:
+    async def find_removals(
+        self, batch: Batch, result: Batch, rejected: int, unique_keys: Sequence[tuple[str, ...]]
+    ) -> tuple[Batch, Batch | None]:
         """Return the result without the earlier versions of removed rows, and the batch that removes them.
 
-        `batch`: as it was read. `rejected`: how many of its records the transforms have rejected.
+        `batch`: as it was read. `rejected`: how many of its records the transforms have rejected. `unique_keys`: those
+        of the source, besides its primary key.
         """
+        if not batch.records:
+            return result, None
         drops_rows = len(result.records) + rejected != len(batch.records)
         has_key = bool(batch.schema.key) and not self._is_unordered
-        is_primary = has_key and self._is_primary_key(batch)
+        is_unique = has_key and any(self._is_covered(batch, key) for key in (batch.schema.key, *unique_keys))
         is_opaque = self._is_opaque(batch)
         is_complete = self._starts_empty and has_key
-        if not batch.records or (not is_opaque and (is_complete or (is_primary and not drops_rows))):
+        if is_unique and not is_opaque and (is_complete or not drops_rows):
             return result, None
         self._spell_key(result)
         stored = collect_identities(result.records, self._key)
-        if not is_primary:
+        if not is_unique:
+            if (has_key or self._reads_tables) and (len(stored) < len(result.records) or stored & self._passed):
+                self._plugins.binder.record_match(self._name_stream(batch), _REPEATED_KEY)
             self._remember_keys(stored)
-        if not (drops_rows or is_opaque):
+        if not (is_opaque or (drops_rows and not is_complete)):
             return result, None
         if (keys := self._map_keys(batch, stored)) is None:
             if drops_rows and not self._starts_empty:
@@ -85,15 +102,69 @@ class FilteredRows:
             gone = {identity: index for identity, index in gone.items() if identity in self._passed}
         elif has_key:
             gone = {identity: index for identity, index in gone.items() if identity not in self._passed}
+        if gone and has_key and not is_unique:
+            gone = await self._spare_other_rows(batch, keys, gone)
+        elif gone and self._is_key_repeated(batch) and not (is_unique or self._asks_for_deletes):
+            self._warn_of_shared_key("is not unique in the source", 'set on_delete = "delete" if the latest row counts')
         if not gone:
             return result, None
         return self._drop_earlier_versions(result, gone.keys() & stored), self._build_removal(
             batch, keys, gone.values()
         )
 
-    def _is_primary_key(self, batch: Batch) -> bool:
-        traced, _ = streams.trace_source_key(Stream(name=batch.stream, schema=batch.schema), self._steps)
-        return {*map(str.casefold, traced)} == {*map(str.casefold, self._key)}
+    def _name_stream(self, batch: Batch) -> str:
+        return self._plugins.stream_name or batch.stream
+
+    def _is_key_repeated(self, batch: Batch) -> bool:
+        return self._plugins.binder.is_bound(self._name_stream(batch), _REPEATED_KEY)
+
+    def _trace_fields(self, batch: Batch, names: tuple[str, ...]) -> list[str]:
+        """Return the names of some fields after the transforms; none if they may drop or change one."""
+        stream = Stream(name=batch.stream, schema=Schema(batch.schema.fields, names))
+        return streams.trace_source_key(stream, self._steps)[0]
+
+    def _is_covered(self, batch: Batch, source_key: tuple[str, ...]) -> bool:
+        """Check whether the key of the sink has all fields of a key of the source."""
+        traced = {*map(str.casefold, self._trace_fields(batch, source_key))}
+        return bool(traced) and traced <= {*map(str.casefold, self._key)}
+
+    async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[Identity, int]) -> dict[Identity, int]:
+        """Leave out the keys whose stored rows are copies of other rows of the source than the dropped ones."""
+        primary = self._trace_fields(batch, batch.schema.key)
+        owners = await self._read_owners(batch.stream, keys, gone, primary)
+        if owners is None:
+            if self._is_key_repeated(batch) or not self._transforms.derives_key(batch, batch.schema.key, self._key):
+                self._warn_of_shared_key("may not be unique in the source", "give it a unique index there")
+            return gone
+        dropped = collect_identities(keys.records, [*self._key, *primary])
+        own = {identity for identity, owner in owners.items() if (*identity, *owner) in dropped}
+        if own and self._is_key_repeated(batch):
+            self._warn_of_shared_key("is not unique in the source", "run the task with --reload to restore such rows")
+        return {identity: index for identity, index in gone.items() if identity in own or identity not in owners}
+
+    async def _read_owners(
+        self, stream: str, keys: Batch, gone: dict[Identity, int], primary: Sequence[str]
+    ) -> dict[Identity, Identity] | None:
+        """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
+        names = [*self._key, *primary]
+        records = take_records(keys.records, [*gone.values()])
+        readable = [index for index in self.indexes if self._plugins.get_sink_traits(index).has(Comparable)]
+        is_plain = all(isinstance(record.get(name), _PLAIN_CLASSES) for record in records for name in names)
+        if not (primary and readable and is_plain):
+            return None
+        wanted = [[to_json_value(record[name]) for name in self._key] for record in records]
+        owners = {}
+        async with contextlib.aclosing(read_rows_by_key(self._plugins, readable[0], stream, wanted)) as batches:
+            async for batch in batches:
+                spellings = {name.casefold(): name for name in list_batch_fields(batch)}
+                stored_key = [spellings.get(name.casefold(), name) for name in self._key]
+                stored_primary = [spellings.get(name.casefold(), name) for name in primary]
+                for row in select_fields(batch.records, [*stored_key, *stored_primary]):
+                    if (identity := identify_record(row, stored_key)) in gone:
+                        if not all(isinstance(row.get(name), _PLAIN_CLASSES) for name in stored_primary):
+                            return None
+                        owners[identity] = identify_record(row, stored_primary)
+        return owners
 
     def _is_opaque(self, batch: Batch) -> bool:
         if not self._transforms.is_opaque:
@@ -115,7 +186,7 @@ class FilteredRows:
     def _map_keys(self, batch: Batch, stored: set[Identity]) -> Batch | None:
         """Return the key of each record after the transforms, with `origins`. None: it is unknown."""
         binder = self._plugins.binder
-        stream = self._plugins.stream_name or batch.stream
+        stream = self._name_stream(batch)
         if self._transforms.is_opaque and binder.is_bound(stream, _CHANGED_KEY):
             return None
         keys = self._transforms.map_keys(narrow_batch(batch, self._list_source_fields(batch)), probes=False).batch
@@ -183,6 +254,12 @@ class FilteredRows:
             records = [{field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
         schema = Schema(narrowed.schema.fields, tuple(self._key))
         return Batch(batch.stream, records, batch.start, batch.start, schema=schema, removes=True)
+
+    def _warn_of_shared_key(self, problem: str, remedy: str) -> None:
+        self._plugins.warn(
+            f"the key {', '.join(self._key)} {problem}, so a row that the transforms now drop may have removed the "
+            f'copy of another row; choose a unique key, {remedy}, or set on_delete = "keep" in the sink'
+        )
 
     def _warn_of_stale_rows(self, reason: str) -> None:
         self._plugins.warn(

@@ -373,7 +373,8 @@ class Pipeline:
         transformed = await self._transforms.transform_batch(batch, letters)
         rejected = letters.count - rejected_before
         for filtered in self._filtered_rows:
-            transformed, removal = filtered.find_removals(batch, transformed, rejected)
+            unique_keys = self._source.unique_keys if self._source else ()
+            transformed, removal = await filtered.find_removals(batch, transformed, rejected, unique_keys)
             await self._sinks.remove_rows(filtered.indexes, removal)
         self._record_stage_time("transforms")
         if self._first_pass:

@@ -294,7 +294,7 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
     job = plugins.job
     if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or keeps_deleted_rows(plugins, index):
         return
-    if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(sink, job.key.task, "")):
+    if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(plugins, sink, "")):
         identity = build_identity(plugins, index, job.past)
         published = (job.generation, job.sink_run)
         identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
@@ -308,23 +308,22 @@ async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool
     return (await sink.count_copy(CopyContext(task=task)) or 0) > copied_rows
 
 
-async def is_copy_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:
+async def is_copy_edited(plugins: JobPlugins, sink: Sink, content: SinkContent, identity: TaskIdentity | None) -> bool:
     """Check whether the rows differ from the fingerprint that `store_fingerprint` has stored. False without one."""
     published = (content.history.generation, content.history.run)
     if identity is None or identity.fingerprinted != published or not content.has_records:
         return False
-    return await read_fingerprint(sink, task, identity.fingerprint) not in ("", identity.fingerprint)
+    return await read_fingerprint(plugins, sink, identity.fingerprint) not in ("", identity.fingerprint)
 
 
-async def read_fingerprint(sink: Sink, task: str, previous: str) -> str:
-    """Call `compute_fingerprint`. A user who may write to a destination, but not read it, gets none."""
+async def read_fingerprint(plugins: JobPlugins, sink: Sink, previous: str) -> str:
+    """Call `compute_fingerprint`. If the destination cannot be read, warn and return ""."""
     if not isinstance(sink, Comparable):
         return ""
     try:
-        return await sink.compute_fingerprint(task, previous)
+        return await sink.compute_fingerprint(plugins.job.key.task, previous)
     except Permanent as error:
-        if error.code != "permission":
-            raise
+        plugins.warn(f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}")
         return ""
 
 

@@ -170,6 +170,16 @@ class TracedTransforms(ShardTransforms):
         self.changes_keys = True
         return stored <= collect_identities(self.find_keys(batch, key).batch.records, key)
 
+    def derives_key(self, rows: Batch, source_key: Sequence[str], key: Sequence[str]) -> bool:
+        """Check that the key of the results is made of the whole primary key, and of no other field of these rows."""
+
+        def suffices(given: Collection[str]) -> bool:
+            sample = narrow_batch(replace(rows, records=take_records(rows.records, [0])), given)
+            return any({*key} <= record.keys() for record in self.map_keys(sample, probes=False).batch.records)
+
+        parts = [{*source_key} - {name} for name in source_key] if len(source_key) > 1 else []
+        return suffices(source_key) and not any(map(suffices, parts))
+
     def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[Identity], key: Sequence[str]) -> bool:
         """Check that the opaque transforms have left the keys of these rows as they are.
 

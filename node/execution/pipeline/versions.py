@@ -14,9 +14,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Comparable, Record, ordering
-from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.values import to_json_value
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.stored_rows import read_rows_by_key
 
 MAX_REMEMBERED_KEYS = 2_000_000
 """Keys whose versions one shard remembers. They take about 400 MB."""
@@ -78,21 +78,16 @@ class VersionFilter:
         self, stream: str, keys: Sequence[Sequence[Any]]
     ) -> dict[Identity, ordering.SortKey | None]:
         wanted = {_identify_key(key): to_json_value(key) for key in keys if None not in key}
-        copy = CopyContext(task=self._plugins.job.key.task, stream=stream, key=self._key, mode="upsert")
+        if not self._plugins.get_sink_traits(self._index).has(Comparable):
+            self._warn_of_unknown_order("the sink cannot be read")
+            return {}
         stored = {}
-        sink = await self._plugins.create_sink(self._index)
-        try:
-            if not isinstance(sink, Comparable):
-                self._warn_of_unknown_order("the sink cannot be read")
-                return {}
-            await sink.describe_copy(copy)
-            async with contextlib.aclosing(sink.read_copy(copy, RowSelection(keys=[*wanted.values()]))) as batches:
-                async for batch in batches:
-                    for key, version in zip(*self._list_versions(batch.records), strict=True):
-                        if (identity := _identify_key(key)) in wanted:
-                            stored[identity] = version
-        finally:
-            await sink.shutdown()
+        batches = read_rows_by_key(self._plugins, self._index, stream, [*wanted.values()])
+        async with contextlib.aclosing(batches):
+            async for batch in batches:
+                for key, version in zip(*self._list_versions(batch.records), strict=True):
+                    if (identity := _identify_key(key)) in wanted:
+                        stored[identity] = version
         return stored
 
 

@@ -321,6 +321,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context)
         require_planned_columns(context.shard, table.name, [*table.columns])
+        self.unique_keys = [index.columns for index in table.indexes if index.unique and table.primary_key]
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         table = msgspec.structs.replace(table, primary_key=()) if NULL_KEY in flags else table
         db = await self._ensure_connected()

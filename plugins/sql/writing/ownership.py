@@ -133,6 +133,27 @@ class TableOwnership(SinkPart):
         filled = " OR ".join(f"{column} IS NOT NULL" for column in added)
         return bool(await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {filled} LIMIT 1"))
 
+    async def list_filled_columns(self, name: str) -> list[str]:
+        """List the columns in which somebody has stored values, and which neither the task nor the database fills."""
+        own = self.get_claimed_columns(name, TableClaim.CREATED) | self.get_claimed_columns(name, TableClaim.WROTE)
+        columns = await self.schemas.describe_columns(name)
+        others = [column.name for field, column in columns.items() if field not in own and field != DELETED_AT]
+        if not others:
+            return []
+        rules = await self.schemas.read_write_rules(name)
+        others = [
+            column
+            for column in others
+            if column not in rules.generated | rules.defaulted and column.lower() not in rules.assigned
+        ]
+        where = self.schemas.own_rows
+        rows = f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {where.text}"
+        return [
+            column
+            for column in others
+            if await self.db.fetch_rows(f"{rows} AND {self.db.quote_name(column)} IS NOT NULL LIMIT 1", *where.values)
+        ]
+
     async def take_over_table(self, name: str) -> None:
         """Claim the rows of a table, and the columns that other tasks have created. Needs a transaction."""
         where = f"FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER}"

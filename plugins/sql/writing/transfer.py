@@ -10,6 +10,7 @@ from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from collect_node.plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
+    explain_lost_values,
 )
 from plugins.sql.database import (
     EVERY_ROW,
@@ -217,8 +218,11 @@ class RowTransfer:
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._check_table_empty(name)
+            filled = await self._ownership.list_filled_columns(name) if name in self._staged else []
             redefined = name in self._redefined and await self._try_redefine_table(name, referring, upserts=bool(key))
             merge_keys[name] = () if redefined else await self._delete_replaced_rows(name, referring, shards)
+            if filled and not merge_keys[name]:
+                self._schemas.context.warn(explain_lost_values(f"table {name}", filled))
         for name in references:
             if name in self._staged:
                 await self._insert_staged_rows(name, shards, merge_keys[name])

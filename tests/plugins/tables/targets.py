@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 from pyiceberg.catalog.sql import SqlCatalog
 from pymongo import MongoClient
 
@@ -52,6 +52,10 @@ class SqlTarget(TableTarget):
         self.fetch_rows(f"CREATE TABLE {name} ({', '.join(columns)}){self.table_options}")
         for row in rows:
             self.fetch_rows(f"INSERT INTO {name} VALUES ({', '.join(map(repr, row.values()))})")
+
+    def fill_column(self, name: str, column: str, text: str) -> bool:
+        self.fetch_rows(f"UPDATE {name} SET {column} = '{text}'")
+        return True
 
 
 class ServerTarget(SqlTarget):
@@ -139,6 +143,10 @@ class ClickHouseTarget(SqlTarget):
     def read_table(self, name: str) -> list[Record]:
         return self._db.read_table(name)
 
+    def fill_column(self, name: str, column: str, text: str) -> bool:
+        self.fetch_rows(f"ALTER TABLE {name} UPDATE {column} = '{text}' WHERE 1 SETTINGS mutations_sync = 1")
+        return True
+
     def describe_table(self, name: str) -> Mapping[str, str]:
         where = f"database = currentDatabase() AND table = '{name}'"
         return dict(self.fetch_rows(f"SELECT name, type FROM system.columns WHERE {where}"))
@@ -173,6 +181,11 @@ class MongoTarget(TableTarget):
 
     def describe_table(self, name: str) -> Mapping[str, str]:
         return {}
+
+    def fill_column(self, name: str, column: str, text: str) -> bool:
+        with self.open_collection(name) as collection:
+            collection.update_many({}, {"$set": {column: text}})
+        return True
 
 
 class LakeTarget(TableTarget):
@@ -210,6 +223,23 @@ class LakeTarget(TableTarget):
         metadata = self._folder / name / "metadata"
         (metadata / "v1.metadata.json").write_bytes((metadata / Path(table.metadata_location).name).read_bytes())
         (metadata / "version-hint.text").write_text("1")
+
+    def fill_column(self, name: str, column: str, text: str) -> bool:
+        if self._kind == "delta":
+            DeltaTable(self._folder / name).update(new_values={column: text})
+            return True
+        metadata = self._folder / name / "metadata"
+        version = int((metadata / "version-hint.text").read_text())
+        with SqlCatalog("user", uri="sqlite:///:memory:", warehouse=self._folder.as_uri()) as catalog:
+            catalog.create_namespace("shop")
+            table = catalog.register_table(f"shop.{name}", (metadata / f"v{version}.metadata.json").as_uri())
+            rows = table.scan().to_arrow()
+            index = rows.column_names.index(column)
+            table.overwrite(rows.set_column(index, column, pa.array([text] * len(rows))))
+        written = (metadata / Path(table.metadata_location).name).read_bytes()
+        (metadata / f"v{version + 1}.metadata.json").write_bytes(written)
+        (metadata / "version-hint.text").write_text(str(version + 1))
+        return True
 
 
 TARGETS: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {

@@ -307,6 +307,25 @@ async def test_a_history_tells_when_a_row_enters_and_leaves_its_filter(open_sour
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_old_rows", [False, True])
+async def test_a_key_that_rows_share_is_refused_or_reported(
+    open_source: Any, tmp_path: Path, *, has_old_rows: bool
+) -> None:
+    source = open_source("postgresql_logical", [], has_old_rows=False)
+    source.base.run("CREATE TABLE t (id int, line int, n int, PRIMARY KEY (id, line))")
+    source.base.run(
+        *["ALTER TABLE t REPLICA IDENTITY FULL"] * has_old_rows, "INSERT INTO t VALUES (1, 1, 5), (1, 2, 5)"
+    )
+    rules = {"t": build_rules(use_fields(where="n > 0"), key=["id"])}
+    task = create_task(tmp_path, source, {"plugin": "sql", "path": "copy.db", "table": "{stream}"}, rules)
+    report = await task.run_shard()
+    if has_old_rows:
+        assert "several rows have the same id" in " ".join(report.counts.warnings)
+    else:
+        assert "the rows that share its key id" in report.error
+
+
+@pytest.mark.slow
 async def test_a_column_named_site_stays_in_the_key(open_source: Any, tmp_path: Path) -> None:
     source = open_source("postgresql_logical", [], has_old_rows=False)
     source.base.run("CREATE TABLE t (_site text, id int, n int, PRIMARY KEY (_site, id))")

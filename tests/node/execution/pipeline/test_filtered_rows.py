@@ -157,3 +157,40 @@ def test_the_latest_version_in_the_files_decides(shop: Shop) -> None:
         Path(shop.folder / f"{number}.csv").write_text(f"id,n,version\n{lines}")
         assert shop.run_task(FILTER, {"key": ["id"]}, source=source) == ""
         assert shop.query("SELECT id FROM t", "copy.db") == expected
+
+
+def test_a_dropped_row_spares_the_copy_of_another_row_with_its_key(shop: Shop) -> None:
+    sink = {"key": ["code"]}
+    shop.set_rows({1: 5}, code="shared")
+    shop.set_rows({9: 0})  # a run reads the rows at its cursor again
+    shop.run_task(FILTER, sink)
+    shop.set_rows({2: 0}, code="shared")
+    assert shop.run_task(FILTER, sink) == ""
+    assert shop.query("SELECT id, code FROM t", "copy.db") == [(1, "shared")]
+    shop.set_rows({0: 0, 1: 0, 2: 0}, code="shared")
+    assert shop.run_task(FILTER, sink) == ""
+    assert shop.query("SELECT id FROM t", "copy.db") == []
+
+
+@pytest.mark.parametrize("has_primary_key", [True, False])
+def test_the_removal_of_a_key_that_rows_share_is_reported(shop: Shop, *, has_primary_key: bool) -> None:
+    if not has_primary_key:
+        shop.query("DROP TABLE t")
+        shop.query("CREATE TABLE t (id INTEGER, code TEXT, n INTEGER, version INTEGER)")
+    shop.set_rows({1: 5, 2: 5}, code="shared")
+    shop.set_rows({9: 0})
+    assert shop.run_task(FILTER, {"key": ["code"]}) == ""
+    shop.set_rows({2: 0}, code="shared")
+    assert "the key code is not unique" in shop.run_task(FILTER, {"key": ["code"]})
+
+
+@pytest.mark.parametrize("has_index", [True, False])
+def test_a_copy_without_the_primary_key_needs_a_unique_index(shop: Shop, *, has_index: bool) -> None:
+    if has_index:
+        shop.query("CREATE UNIQUE INDEX by_code ON t (code)")
+    step = FILTER | {"drop": ["id"]}
+    shop.set_rows({1: 5, 2: 5})
+    shop.run_task(step, {"key": ["code"]})
+    shop.set_rows({2: 0})
+    assert ("may not be unique" in shop.run_task(step, {"key": ["code"]})) != has_index
+    assert shop.query("SELECT code FROM t", "copy.db") == [("101",)]
