@@ -3,14 +3,11 @@
 import asyncio
 import os
 import random
-import secrets as chance
 import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from importlib.metadata import version as distribution_version
-from pathlib import Path
 
 import msgspec
 import zmq
@@ -18,7 +15,7 @@ from structlog import get_logger
 
 from collect_node.client import tokens
 from gossip.config import SwimConfig
-from gossip.identity import Boot, NodeId
+from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.address import choose_advertised_address, shift_port
 from node.api.access import TokenClients
@@ -27,50 +24,28 @@ from node.api.auth import ApiToken
 from node.api.server import BoundApi, bind_http
 from node.clock import read_boottime
 from node.config.config import Config
-from node.core.machine import Core, CoreConfig
 from node.core.protocol.effects import Notice
-from node.core.protocol.jobs import BundleReport, JobReport
-from node.core.quorum.quorum import LeaseConfig
-from node.execution.host.programs import list_programs
 from node.execution.host.roots import build_roots
-from node.execution.host.secrets import Secrets
-from node.execution.workers.runner import INSTALLED_PLUGINS, Runner
-from node.files import CannotStart, DataDirectory
-from node.membership.bootstrap import JoinOptions, StartDecision, decide_startup
+from node.files import DataDirectory
+from node.local_node import LocalNode
+from node.membership.bootstrap import StartDecision
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
 from node.membership.membership import Membership
 from node.membership.reachability import AddressCheck, IsolationCheck
 from node.membership.seeds import FormerAddresses, SeedDiscovery
 from node.membership.swim_driver import MembershipConfig, NodeIdentity
-from node.runtime.compaction import CompactionPolicy
-from node.runtime.driver import CoreDriver
-from node.runtime.events import EventStream
-from node.runtime.health import CHECK_INTERVAL, NodeHealth, StopConditions
-from node.runtime.locks import Locks
-from node.runtime.quotas import Quotas
-from node.runtime.settings import MeshSettings
-from node.runtime.storage import Storage
-from node.runtime.task_counts import TaskCounts
-from node.runtime.task_logs import TaskLogs
-from node.security.access_tokens import AccessTokens
-from node.security.data_keys import DataKeys
+from node.runtime.health import CHECK_INTERVAL, StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
-from node.security.keys import compute_boot_floor, increment_boot, load_node_keys, peek_next_boot
-from node.security.revisions import Revisions
-from node.security.roster import ROSTER_FILE, Roster
-from node.service import BackgroundTasks, C, Service, ServiceHost, make_services
-from node.services import SERVICES
+from node.service import BackgroundTasks, Service, ServiceHost, make_services
+from node.services.catalog import SERVICES
 from node.services.site_uplink.startup import build_policy
-from node.services.tasks.roots import inspect_plugin
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane
 from plugins.net import NetworkRules
 from plugins.registry import Registry
-from sharding.ownership import OwnershipConfig
-from state.replication.antientropy import FAR_INTERVAL
 
 log = get_logger(__name__)
 
@@ -89,10 +64,8 @@ NO_ROOT_WARNING = (
 )
 
 
-class NodeApp:
+class NodeApp(LocalNode):
     """`join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities."""
-
-    worker_registry = INSTALLED_PLUGINS
 
     def __init__(
         self,
@@ -102,31 +75,17 @@ class NodeApp:
         salvage: bool = False,
         services: Sequence[type[Service]] = SERVICES,
     ) -> None:
-        self.config = config
+        super().__init__(config, services, salvage=salvage)
         self._join = join
-        self._salvage = salvage
-        self._services = services
-        self.version = distribution_version("collect-node")
-        self._exit_stack = AsyncExitStack()
         self._stopping = False
-        self.quotas = Quotas()
-        self.task_logs = TaskLogs(config.node.name)
-
-    async def start(self) -> StartDecision:
-        """Start the node. If a part raises CannotStart or another error, all that was started is stopped again."""
-        try:
-            return await self._start_parts(self._exit_stack)
-        except BaseException:
-            await self._exit_stack.aclose()
-            raise
 
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
-        """Start the parts in order. `stack` stops them in the reverse order."""
         config = self.config
         self._data = DataDirectory(config.node.data_dir)
         stack.callback(self._data.close)
         self.quotas.assignments = build_policy(config)
-        start = await self._found_or_join_mesh(self._data)
+        enter = partial(enroll_with_token, self._data.path, config.node.name)
+        start = await self._found_or_join_mesh(self._join, enter)
         self._registry = Registry.from_entry_points()
         self._roots = build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
@@ -145,33 +104,6 @@ class NodeApp:
 
     # ---- parts
 
-    def _open_storage(self, start: StartDecision) -> None:
-        """Load the identity, the shared records and the state of all tasks from the data directory."""
-        config = self.config
-        folder = self._data.path
-        self._keys = load_node_keys(folder)
-        self.roster = Roster.load(folder / ROSTER_FILE)
-        self.me = self._keys.id
-        self._boot = peek_next_boot(folder, compute_boot_floor(time.time()))
-        self.access = _load_shared_records(AccessTokens, folder)
-        self._revisions = _load_shared_records(Revisions, folder)
-        self._shared_records = {
-            kind: _load_shared_records(kind, folder) for service in self._services for kind in service.shared_records
-        }
-        self._secrets, self._storage = _open_data_directory(config, salvage=self._salvage)
-        self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
-        self.core.scheduler.mesh_id = start.cluster.mesh_id
-        self.events = EventStream()
-        compaction = CompactionPolicy(retention=config.state.retention)
-        if config.gossip.profile == "local":
-            compaction = CompactionPolicy(quiet=3.0, settled=3.0, retention=config.state.retention)
-        self.driver = CoreDriver(
-            self.core, self._storage, compaction, send=self._send_to_peer, on_notice=self._on_notice
-        )
-        self.driver.load_state(folder)
-        self._data.record_version(self.version, upgraded=False)
-        increment_boot(folder, self._boot - 1)  # only now: a start that is refused for a damaged log changes nothing
-
     def _open_sockets(self, stack: AsyncExitStack) -> None:
         """Bind the port for bulk data, and admit only members of the roster to it."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -188,41 +120,6 @@ class NodeApp:
             hwm=BULK_HWM * 8,
         )
         stack.callback(self._plane.close)
-
-    async def _start_runner(self, stack: AsyncExitStack) -> Runner:
-        """Start the workers, then the core that gives them jobs."""
-        runner = Runner(
-            registry=self._registry,
-            roots=self._roots,
-            secrets=self._secrets,
-            network=self._rules,
-            on_report=self._on_report,
-            log=self.task_logs.log_event,
-            policy_of=self.quotas.get_policy,
-            workers=self.config.resources.workers,
-            worker_memory=self.config.resources.worker_memory,
-            programs=list_programs(self.config).rules,
-            ask=self.driver.rpc.call_local,
-            worker_registry=self.worker_registry,
-        )
-        await runner.start()
-        stack.push_async_callback(runner.close)
-        self.driver.start(runner)
-        stack.push_async_callback(self.driver.close)
-        return runner
-
-    def _create_health(self) -> NodeHealth:
-        return NodeHealth(
-            self.config,
-            self.version,
-            self.url,
-            registry=self._registry,
-            roots=self._roots,
-            secrets=self._secrets,
-            driver=self.driver,
-            data=self._data,
-            members=lambda: len(self.roster.list_entries()),
-        )
 
     async def _join_mesh(self, stack: AsyncExitStack, start: StartDecision) -> None:
         """Start the membership protocol, which tells the other nodes about this node and its health."""
@@ -249,39 +146,6 @@ class NodeApp:
         self.seeds = SeedDiscovery(self.config.mesh.seeds, rng=random.Random())
         self._create_network_checks(start)
 
-    def _build_host(self, start: StartDecision, runner: Runner) -> ServiceHost:
-        """Collect the parts that the services may use."""
-        settings = MeshSettings(self.me, self._revisions, self.membership)
-        return ServiceHost(
-            config=self.config,
-            settings=settings,
-            version=self.version,
-            mesh_id=start.cluster.mesh_id,
-            data=self._data.path,
-            core=self.core,
-            driver=self.driver,
-            counts=TaskCounts(self.core, self._storage.batches.archive.counts),
-            membership=self.membership,
-            roster=self.roster,
-            ring=self._ring,
-            health=self.health,
-            events=self.events,
-            locks=Locks(self.core, self.driver, settings.get_tenant_epoch),
-            registry=self._registry,
-            roots=self._roots,
-            secrets=self._secrets,
-            access=self.access,
-            shared_records=self._shared_records,
-            rules=self._rules,
-            quotas=self.quotas,
-            task_logs=self.task_logs,
-            count_refused=lambda: self._gate.refused + self._plane.unlisted_drops + self.membership.refused,
-            notices=self._list_notices,
-            run_in_worker=runner.run_in_worker,
-            plugin_counts=runner.get_plugin_counts,
-            memory=runner.memory,
-        )
-
     async def _start_serving(self, stack: AsyncExitStack, host: ServiceHost, web: BoundApi) -> None:
         """Start answering requests, and start the background tasks."""
         self._background = background = BackgroundTasks()
@@ -299,16 +163,6 @@ class NodeApp:
         for service in host.services:
             background.spawn_task(service.run())
         background.spawn_task(self._monitor_health())
-
-    async def _found_or_join_mesh(self, data_dir: DataDirectory) -> StartDecision:
-        mesh = self.config.mesh
-        given = JoinOptions(join=self._join, key_file=mesh.key_file, seeds=mesh.seeds, mdns=mesh.mdns)
-        start = await decide_startup(
-            data_dir.path, given, enter=partial(enroll_with_token, data_dir.path, self.config.node.name)
-        )
-        if not isinstance(start, StartDecision):
-            raise CannotStart(start.message)
-        return start
 
     def _build_membership_config(self) -> MembershipConfig:
         mesh = self.config.mesh
@@ -371,14 +225,12 @@ class NodeApp:
 
     # ---- what happens
 
+    def _count_refused(self) -> int:
+        return self._gate.refused + self._plane.unlisted_drops + self.membership.refused
+
     def _send_to_peer(self, to: NodeId, payload: bytes) -> bool:
         entry = self.roster.get_entry(to)
         return entry is not None and bool(entry.bulk) and self._plane.send(to, entry.bulk, payload)
-
-    def _on_report(self, report: JobReport | BundleReport) -> None:
-        if isinstance(report, JobReport) and report.state == "failed":
-            self.task_logs.log_failure(report)
-        self.driver.handle_report(report)
 
     def _on_notice(self, notice: Notice) -> None:
         self.events.publish(notice.kind, dict(notice.data))
@@ -439,50 +291,3 @@ class NodeApp:
                 await asyncio.sleep(0.02)
             await self.membership.leave_mesh(LEAVE_TIMEOUT / 2)
         await self._exit_stack.aclose()
-
-
-def _open_data_directory(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
-    """Open the secrets and the state, encrypted as the configuration now requires."""
-    data = config.node.data_dir
-    keys = DataKeys(data, config.encryption)
-    keys.save()
-    secrets = Secrets(data / "secrets", cipher=keys.secrets)
-    storage = Storage(data, salvage=salvage, cipher=keys.state)
-    if config.encryption.key:
-        secrets.encrypt_all_files()
-    if keys.needs_rewrite:
-        storage.reencrypt()
-        keys.mark_data_reencrypted()
-    return secrets, storage
-
-
-def _load_shared_records(kind: type[C], folder: Path) -> C:
-    """Load records that all members share from the data directory. Raises BadRoster."""
-    return kind.load(folder / kind.file, time.time())
-
-
-def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, *, founded: bool) -> Core:
-    local = config.gossip.profile == "local"
-    return Core(
-        me,
-        boot,
-        CoreConfig(
-            region=config.node.region,
-            replicas=config.state.replicas,
-            concurrency=config.resources.concurrency,
-            far_interval=1.0 if local else FAR_INTERVAL,
-            ownership=msgspec.structs.replace(
-                OwnershipConfig.local() if local else OwnershipConfig(),
-                region_takeover=config.state.region_takeover,
-            ),
-            leases=LeaseConfig.local() if local else LeaseConfig(),
-        ),
-        rng=random.Random(),
-        client_id=lambda: chance.randbits(52),
-        sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
-        resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
-        captures_changes=lambda name: (source := registry.find_source(name)) is not None and source.captures_changes,
-        inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
-        load_archived=storage.batches.take_intact_facts,
-        founded=founded,
-    )

@@ -1,7 +1,7 @@
 """Defines `Service`, one capability of a node, and `ServiceHost`, the parts of the node that a service can use.
 
 To add a capability, write a subclass of `Service` in a module or folder of `node/services`, and add it to `SERVICES` in
-`node/services/__init__.py`. Services do not import each other. They interact through the host's events, calls between
+`node/services/catalog.py`. Services do not import each other. They interact through the host's events, calls between
 nodes, and the attributes of `Service`.
 """
 
@@ -10,15 +10,13 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
 from structlog import get_logger
 
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.api.app import Guard, ResponseHook
-from node.api.route import Route, find_routes
 from node.calls import Call, CallHandler, find_handlers
 from node.config.config import Config
 from node.config.setting import Setting
@@ -29,7 +27,6 @@ from node.core.scheduling.results import RunCounters
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
-from node.membership.membership import Membership
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.driver import CoreDriver
@@ -47,6 +44,11 @@ from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
 from plugins.net import NetworkRules
 from plugins.registry import Registry
+
+if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol
+    from node.api.app import Guard, ResponseHook
+    from node.api.route import Route
+    from node.membership.membership import Membership
 
 log = get_logger(__name__)
 
@@ -87,7 +89,7 @@ class ServiceHost:
     core: Core
     driver: CoreDriver
     counts: TaskCounts
-    membership: Membership
+    membership: "Membership"
     roster: Roster
     ring: KeyRing
     health: NodeHealth
@@ -169,8 +171,8 @@ class Service:
     parts: Sequence[object] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
     shared_records: ClassVar[Sequence[type[SharedRecords[Any]]]] = ()
-    guards: Sequence[Guard] = ()
-    response_hooks: Sequence[ResponseHook] = ()
+    guards: Sequence["Guard"] = ()
+    response_hooks: Sequence["ResponseHook"] = ()
     checks: Sequence[SubmitCheck] = ()
 
     def __init__(self, host: ServiceHost) -> None:
@@ -181,8 +183,10 @@ class Service:
         """The handlers of the service and of its `parts`, by the name of their call."""
         return find_handlers(self, *self.parts)
 
-    def list_routes(self) -> list[Route]:
+    def list_routes(self) -> list["Route"]:
         """List the HTTP operations of the service and of its `parts`."""
+        from node.api.route import find_routes
+
         return [route for owner in (self, *self.parts) for route in find_routes(owner)]
 
     async def collect_metrics(self) -> Iterable[Metric]:
@@ -215,8 +219,10 @@ class Service:
 
 
 def make_services(kinds: Iterable[type[Service]], host: ServiceHost) -> None:
-    """Make the services, and answer the calls of other nodes. Raises ValueError if two share the name of a call."""
+    """Add these services to the host, and answer their calls. Raises ValueError if two share the name of a call."""
     calls = find_handlers(host.locks)
+    for service in host.services:
+        calls |= service.calls
     for kind in kinds:
         host.settings.declare_settings(kind.settings)
         service = kind(host)

@@ -1,14 +1,18 @@
 """Tunes the Python interpreter for a node, and checks the process's limit of open files."""
 
+import contextlib
 import gc
 import os
 import resource
 import sys
+from collections.abc import Iterator
 
 MIN_OPEN_FILES = 128
 """Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
 node needs thousands.
 """
+
+_may_fork = False
 
 
 def check_open_file_limit() -> None:
@@ -46,9 +50,42 @@ def tune_arrow() -> None:
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")  # jemalloc starts it even when unused
 
 
+def allow_forking() -> None:
+    """Declare that this process is a command that has just started, and not a program that has called one."""
+    global _may_fork  # noqa: PLW0603 -- a fact about the process
+    _may_fork = sys.platform == "linux"
+
+
+def claim_fork() -> bool:
+    """Check whether workers may be forked now. That is so at most once, since a child inherits all that ran before.
+
+    The process must have a single thread: a child would wait for ever for a lock that another thread held.
+    """
+    global _may_fork  # noqa: PLW0603 -- a fact about the process
+    is_allowed = _may_fork
+    _may_fork = False
+    try:
+        return is_allowed and len(os.listdir("/proc/self/task")) == 1  # noqa: PTH208 -- pathlib is slow to import
+    except OSError:
+        return False
+
+
 def freeze_loaded_objects() -> None:
     """Exempt all existing objects from later garbage collections. Call this once everything is loaded.
 
     Do not collect first: that frees only about 3,000 objects, and holds up the first answers for 60 to 100 ms.
     """
     gc.freeze()
+
+
+@contextlib.contextmanager
+def hide_module(name: str) -> Iterator[None]:
+    """Let imports of this module fail within the block, so that a library does without an optional dependency."""
+    if name in sys.modules:
+        yield
+        return
+    sys.modules[name] = None  # type: ignore[assignment]  # the documented way to make an import fail
+    try:
+        yield
+    finally:
+        del sys.modules[name]

@@ -186,6 +186,11 @@ class Registry:
         registry._entries = {key: entry for key, entry in self._entries.items() if entry.loaded}
         return registry
 
+    def has_loaded_only_own_plugins(self) -> bool:
+        """Check whether all plugins that were used so far are part of collect-node."""
+        used = (entry for entry in self._entries.values() if entry.loaded or entry.error)
+        return all(entry.loaded and entry.loaded.__module__.startswith("plugins.") for entry in used)
+
     def list_versions(self) -> dict[str, str]:
         """Map `kind:name` to the version of every working plugin. A node announces this list."""
         return {":".join(key): self.get_version(*key) for key in sorted(self._entries) if self.find_plugin(*key)}

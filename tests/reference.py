@@ -21,7 +21,7 @@ from collect_node.schema.spec import TaskFile
 from node.cli.app import build_app
 from node.cli.node_flags import build_parser
 from node.config.config import read_example_config
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from plugins.duckdb import types as duckdb_types
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types

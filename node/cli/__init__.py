@@ -25,6 +25,10 @@ May import every part of the project except `node.__main__`. A few commands work
 
 def main() -> None:
     """Entry point of `collect`."""
+    from node.tuning import allow_forking, tune_interpreter
+
+    tune_interpreter()
+    allow_forking()
     from node.cli.app import run_command
 
     raise SystemExit(run_command())

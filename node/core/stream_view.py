@@ -2,10 +2,11 @@
 
 import functools
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from collect_node.plugin import ordering
 from collect_node.schema.tasks import Run, StreamStatus, Task
+from node.core.plan_view import describe_stream_plan
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.task_view import TaskReader, totals_to_records
@@ -44,31 +45,6 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
             rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"
         return rows
     return []
-
-
-def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
-    """Describe a stream as it is before its run begins."""
-    default_mode = "replace" if stream.mode == "full" else "append"
-    return StreamStatus(
-        name=stream.name,
-        state=stream.status or "pending",
-        mode=stream.mode if stream.sinks else None,
-        write_modes=[sink.mode or default_mode for sink in stream.sinks],
-        key=next((sink.key for sink in stream.sinks if sink.key), []),
-        cursor_field=stream.cursor_field or None,
-        cursor=ordering.unwrap_cursor(stream.cursor),
-        error=stream.error or None,
-        warnings=[*stream.warnings, *_describe_order(stream)],
-        label=stream.label or None,
-    )
-
-
-def _describe_order(stream: StreamPlan) -> Iterator[str]:
-    if stream.after and not stream.status:
-        yield (
-            f"runs after {', '.join(stream.after)} because of foreign keys in the sink; to publish all tables in one "
-            "transaction instead, set combine_streams = true"
-        )
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:

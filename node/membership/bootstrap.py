@@ -17,8 +17,8 @@ A refusal changes nothing and says what to do.
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from node.membership.mdns import MdnsAdvert, discover_nodes
 from node.security.join_tokens import OneTimeToken, parse_token
 from node.security.keys import (
     CLUSTER_KEY_FILE,
@@ -29,6 +29,9 @@ from node.security.keys import (
     store_cluster_key,
 )
 from node.security.roster import ROSTER_FILE
+
+if TYPE_CHECKING:
+    from node.membership.mdns import MdnsAdvert
 
 MDNS_SEARCH_SECONDS = 3.0
 
@@ -62,13 +65,19 @@ class RefuseDecision:
     message: str
 
 
-Finder = Callable[[float], Awaitable[list[MdnsAdvert]]]
+Finder = Callable[[float], Awaitable[list["MdnsAdvert"]]]
 TokenJoiner = Callable[[OneTimeToken], Awaitable[ClusterKey]]
 """Joins with a one-time token. On return the cluster key is in the data directory."""
 
 
+async def _discover_nodes(seconds: float) -> list["MdnsAdvert"]:
+    from node.membership.mdns import discover_nodes  # zeroconf is slow to import, and most starts do not search
+
+    return await discover_nodes(seconds)
+
+
 async def decide_startup(
-    data_dir: Path, options: JoinOptions, finder: Finder = discover_nodes, enter: TokenJoiner | None = None
+    data_dir: Path, options: JoinOptions, finder: Finder = _discover_nodes, enter: TokenJoiner | None = None
 ) -> StartDecision | RefuseDecision:
     """Raise BadKey or BadToken for input that cannot be read, and whatever `enter` raises."""
     stored = load_cluster_key(data_dir)

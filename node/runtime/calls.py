@@ -38,6 +38,8 @@ class Rpc:
         self.me = me
         self._send = send
         self._handlers: Mapping[str, CallHandler] = {}
+        self.on_unknown_call: Callable[[], None] = lambda: None
+        """Called before a call without a handler is refused. It may register further operations."""
         self._serving = asyncio.Event()
         self._waiting: dict[int, tuple[NodeId, asyncio.Future[Any]]] = {}
         self._call_ids = itertools.count(1)
@@ -107,6 +109,8 @@ class Rpc:
             waiting[1].set_exception(Refused.from_wire(message.value))
 
     def _find_handler(self, name: str) -> CallHandler:
+        if name not in self._handlers:
+            self.on_unknown_call()
         if (handler := self._handlers.get(name)) is None:
             raise build_refusal(501, "not-known-here", f"this node does not know the operation {name}")
         return handler

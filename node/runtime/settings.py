@@ -7,20 +7,22 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 from structlog import get_logger
 
 from node.config.config import KEYS
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
-from node.membership.membership import Membership
 from node.problems import build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions
 from node.security.roster import BadRoster
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.tenant_grants import DEFAULT
+
+if TYPE_CHECKING:
+    from node.membership.membership import Membership
 
 T = TypeVar("T")
 
@@ -35,7 +37,7 @@ class MeshSettings:
     `rejected`: key -> why this node cannot use its value. It then keeps the value that it had.
     """
 
-    def __init__(self, me: str, revisions: Revisions, membership: Membership) -> None:
+    def __init__(self, me: str, revisions: Revisions, membership: "Membership") -> None:
         self._me = me
         self._revisions = revisions
         self._membership = membership

@@ -2,17 +2,19 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from node.membership.enrollment import Enrollment
-from node.membership.membership import Membership
 from node.problems import Refused, build_problem, build_refusal
+
+if TYPE_CHECKING:
+    from node.membership.enrollment import Enrollment
+    from node.membership.membership import Membership
 
 T = TypeVar("T")
 SAVE_TIMEOUT = 10.0  # seconds for the disk
 
 
-async def run_enrollment(membership: Membership, action: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
+async def run_enrollment(membership: "Membership", action: Callable[["Enrollment"], Coroutine[Any, Any, T]]) -> T:
     """Run `action` on that thread and return its result. Raises Refused if this node stops or cannot write to disk."""
     if not membership.alive:
         raise build_refusal(503, "stopping", "this node is stopping: ask another one", retry_after=1.0)

@@ -19,7 +19,7 @@ from node.api.request import PageSize
 from node.api.route import get
 from node.execution.host.shared_rate import TenantResources
 from node.problems import build_refusal
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from tests.docs.blocks import read_blocks
 from tests.node.running import RunningNode, wait_until_ready
 from tests.reference import ROOT

@@ -16,7 +16,7 @@ from node.calls import Call, handles
 from node.problems import build_refusal
 from node.security.shared_records import SharedRecords
 from node.service import Service, ServiceHost
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from node.spec.effective import decode_spec
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.node.transport.kit import wait_until

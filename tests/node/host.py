@@ -36,7 +36,7 @@ from node.security.revisions import Revisions
 from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from plugins.net import NetworkRules
 from state.storage.archive import ArchiveRow, compress_facts
 from tests.node.core.harness import CoreHarness

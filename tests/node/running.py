@@ -18,7 +18,7 @@ from collect_node.schema.tasks import TERMINAL, Task
 from node.app import NodeApp
 from node.config.config import KEYS, Config, load_config
 from node.service import Service
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from tests.node.transport.kit import wait_until
 from tests.scenarios.mesh import make_member_token
 

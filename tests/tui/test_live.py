@@ -14,7 +14,7 @@ import pytest
 
 from collect_node import AsyncClient
 from node.service import Service
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
 from tui.keys import handle_key

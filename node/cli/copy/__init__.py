@@ -6,10 +6,11 @@ arguments     turns the arguments into a task, and writes it as a task file
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 job           a checked task, its state folder and its locks
 files         local files: standard input and output, and the single file that a copy produces
+workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
 caller        the copies whose source or sink is the Python program that has started the command
-steps         the `[[steps]]` of a task file: their programs, and their failure
+steps         the `[[steps]]` of a task file: their programs, and the code of their failure
 functions     the Python functions of a copy
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command

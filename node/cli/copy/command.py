@@ -76,11 +76,9 @@ def copy_data(
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
     started = time.monotonic()
     result = CopyResult(state="failed")
-    from node.tuning import freeze_loaded_objects, tune_interpreter
-
-    tune_interpreter()
     from node.cli.copy import report, session
     from node.cli.copy.arguments import CopyArguments
+    from node.tuning import freeze_loaded_objects
 
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,

@@ -30,7 +30,7 @@ from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
-from node.cli.copy.steps import STEP_FAILED, have_steps_failed
+from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
@@ -42,11 +42,11 @@ from node.execution.jobs.inspection import InspectedSink, InspectedStream, Inspe
 from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
 from node.files import CannotStart
 from node.problems import Refused
-from node.services.tasks.control import explain_acceptance
-from node.services.tasks.store import name_run
+from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.streams import bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.registry import Registry
+from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.storage.durable import replace_file
 
@@ -67,11 +67,18 @@ UNPRINTED_WARNING = (
 )
 
 
+def _have_steps_failed(reader: TaskReader) -> bool:
+    """Check whether the last run has published its records, and has then failed."""
+    runs = reader.facts.runs
+    fact = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
+    return fact is not None and fact.loaded is not None and fact.state == "failed"
+
+
 def _can_continue(reader: TaskReader) -> bool:
     """Check whether the last run has failed in a way that the next call repairs."""
     run = reader.describe_task().run
     is_temporary = any(error.code.startswith(TEMPORARY_CODES) for error in reader.list_errors())
-    return have_steps_failed(reader) or bool(run and run.error and is_temporary)
+    return _have_steps_failed(reader) or bool(run and run.error and is_temporary)
 
 
 def _has_other_settings(stored: TaskSpec, job: CopyJob) -> bool:
@@ -257,7 +264,7 @@ class Copier:
 
     def _retries_steps(self) -> bool:
         """Check whether only the steps are repeated. An incremental copy loads what is new first."""
-        return have_steps_failed(self._node.open_task()) and not self._is_incremental
+        return _have_steps_failed(self._node.open_task()) and not self._is_incremental
 
     def _is_own(self, sink: InspectedSink) -> bool:
         """Check whether the task in this state folder was the last to write there."""
@@ -399,7 +406,7 @@ class Copier:
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
                 bars.update(task, next((error.reason for error in errors if error.retry_at), ""))
-                if task.state in TERMINAL and have_steps_failed(reader):
+                if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
                 if task.state in TERMINAL:
                     has_failed = task.run is None or task.run.error or task.state not in ("succeeded", "partial")

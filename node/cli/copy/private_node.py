@@ -1,17 +1,20 @@
-"""A node that serves only the process it runs in. It has the usual core, workers and services, but opens no socket."""
+"""A node that serves only the process it runs in. It has the usual core and workers, but opens no socket.
+
+The services of a mesh import the HTTP server, which takes longer than a small copy. So this node writes its one task
+itself, and starts those services only when a plugin asks for a cache, a setting or a shared limit.
+"""
 
 import asyncio
 import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from gossip.member import Member, MemberState
-from node.app import NodeApp
 from node.calls import handles
 from node.cli.copy.files import shorten_paths
 from node.clock import read_boottime
@@ -21,25 +24,26 @@ from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
-from node.execution.host.plugin_calls import RaiseAlert
+from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
+from node.local_node import LocalNode
 from node.membership.bootstrap import StartDecision
-from node.membership.membership import Membership
 from node.problems import Refused
 from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
-from node.services.cache.service import CacheService
-from node.services.resources.service import ResourceService
-from node.services.settings.service import SettingService
-from node.services.tasks.service import TaskService
+from node.services.tasks.dead_letters import LetterWrites
+from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 from state.commands import Command
+
+if TYPE_CHECKING:
+    from node.membership.membership import Membership
 
 MESH_ID = PRIVATE_MESH_ID
 """The same for all copies, so that the identity in a sink shows which source a copy has read."""
@@ -75,7 +79,20 @@ class AlertCollector(Service):
             print(shorten_paths(call.text), file=sys.stderr, flush=True)
 
 
-class PrivateNode(NodeApp):
+class RunService(Service):
+    """Answers the calls that any run may make: it stores dead letters, and says whether the run is still reading."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        super().__init__(host)
+        self._store = TaskStore(host)
+        self.parts = (LetterWrites(host, self._store),)
+
+    @handles
+    async def _check_run_is_reading(self, call: CheckRunReading) -> bool:
+        return self._store.open_task(call.task).is_run_reading(call.run)
+
+
+class PrivateNode(LocalNode):
     """Holds one task, and runs nothing before `start_scheduling`. `key`: the Idempotency-Key of the task's submit.
 
     `changed` is set when the state of the task changes.
@@ -84,7 +101,7 @@ class PrivateNode(NodeApp):
     worker_registry = "plugins.caller.registry:build_registry"
 
     def __init__(self, config: Config, registry: Registry, task: CheckedSpec, key: str) -> None:
-        super().__init__(config, services=(TaskService, SettingService, ResourceService, CacheService, AlertCollector))
+        super().__init__(config, services=(AlertCollector, RunService))
         self._registry = registry
         self._task = task
         self._key = key
@@ -94,7 +111,7 @@ class PrivateNode(NodeApp):
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
         self._data = DataDirectory(self.config.node.data_dir)
         stack.callback(self._data.close)
-        start = await self._found_or_join_mesh(self._data)
+        start = await self._found_or_join_mesh()
         self._roots = build_roots(self.config)
         self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
         self._open_storage(start)
@@ -108,16 +125,26 @@ class PrivateNode(NodeApp):
         self._host = self._build_host(start, self._runner)
         make_services(self._services, self._host)
         self._store = TaskStore(self._host)
-        background = BackgroundTasks()
-        stack.push_async_callback(background.stop)
-        for service in self._host.services:
-            background.spawn_task(service.run())
-        (group,) = user_facts.split_submit(
+        self._background = BackgroundTasks()
+        stack.push_async_callback(self._background.stop)
+        self._host.rpc.on_unknown_call = self._start_mesh_services
+        (self._submission,) = user_facts.split_submit(
             [self._task.data], tenant=self._task.tenant, key=self._key, region=self.config.node.region,
             name=self._task.name, slots=self.core.config.slots,
         )  # fmt: skip
-        self._task_id = group.ids[0]
+        self._task_id = self._submission.ids[0]
         return start
+
+    def _start_mesh_services(self) -> None:
+        """Start the services that few copies need, unless they are running."""
+        from node.services.cache.service import CacheService
+        from node.services.resources.service import ResourceService
+        from node.services.settings.service import SettingService
+
+        if len(self._host.services) == len(self._services):
+            make_services((SettingService, ResourceService, CacheService), self._host)
+            for service in self._host.services[len(self._services) :]:
+                self._background.spawn_task(service.run())
 
     def _announce_node(self) -> None:
         """Tell the core about its only member, as gossip would."""
@@ -131,7 +158,7 @@ class PrivateNode(NodeApp):
 
     @property
     def alerts(self) -> list[str]:
-        return cast("AlertCollector", self._host.services[-1]).texts
+        return cast("AlertCollector", self._host.services[0]).texts
 
     def start_scheduling(self) -> None:
         self.health.synced = True
@@ -153,8 +180,22 @@ class PrivateNode(NodeApp):
 
     async def submit_task(self) -> None:
         """Create the task, which asks for its first run. Raises Refused."""
-        submits = cast("TaskService", self._host.services[0]).submits
-        await submits.submit_tasks([self._task], key=self._key, durability=1)
+        task = self._task
+        if task.spec.limits.rate_key:
+            self._start_mesh_services()
+        for service in self._host.services:
+            for check in service.checks:
+                await check(task.tenant, [task.data])
+        self.health.require_disk_room()
+        roots = TaskRoots(self.core, self._registry, self.health).find_used_roots([task])
+        origin = user_facts.SubmitOrigin(
+            node=self.me, writer=self.core.writer, roots=roots, slots=self.core.config.slots
+        )
+        now_ms = self._store.read_creation_time(task.tenant)
+        facts = user_facts.build_submit_facts(
+            self._submission, origin, tenant=task.tenant, key=self._key, now_ms=now_ms
+        )
+        await self._store.write_facts(self._submission.slot, facts, durability=1)
 
     async def write_commands(self, commands: Sequence[Command]) -> None:
         """Store the commands together, so that a crash leaves all of them or none. Raises Refused."""
@@ -166,4 +207,4 @@ class PrivateNode(NodeApp):
 
     async def close(self) -> None:
         """Let the running shards commit, then stop the workers."""
-        await self.stop(leave=False)
+        await self._exit_stack.aclose()

@@ -15,7 +15,6 @@ import tempfile
 from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 
-import structlog
 import uvloop
 from msgspec.structs import replace
 
@@ -36,15 +35,16 @@ from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
 from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import list_mesh_steps, relate_paths
+from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.passwords import describe_password_sources, prompt_password
 from node.cli.session import confirm_losses
 from node.cli.spec_files import read_specs
-from node.execution.workers.spawning import start_spare_worker
 from node.files import CannotStart, OutdatedDirectory
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
+from node.tuning import hide_module, tune_arrow
 from plugins.caller import CALLER
 from plugins.caller.registry import build_registry
 from plugins.registry import Registry
@@ -63,6 +63,9 @@ def run_copies(
     accept_new: bool = False,
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
+    tune_arrow()  # a plugin may import pyarrow before the workers are forked
+    with hide_module("rich"):  # structlog would load it for coloured tracebacks, which takes 50 ms
+        import structlog
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
@@ -203,9 +206,8 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
 
 def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, result: CopyResult) -> None:
     for job in jobs:
-        with lock_job(job):
+        with lock_job(job), start_workers(job, registry):
             result.warnings += job.task.hints
-            start_spare_worker()
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
             copier = Copier

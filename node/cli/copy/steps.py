@@ -7,8 +7,6 @@ from msgspec.structs import replace
 
 from node.cli.failures import UsageError
 from node.config.config import ExecConfig
-from node.core.task_view import TaskReader
-from state import merge
 
 STEP_FAILED = "step"
 """The code of the error after which the next call runs the steps again."""
@@ -23,10 +21,3 @@ def allow_step_programs(config: ExecConfig, table: dict[str, Any]) -> ExecConfig
                 raise UsageError(f"the program {name!r} of a step was not found; install it, or give its path")
             programs[name] = (file,)
     return replace(config, programs=programs)
-
-
-def have_steps_failed(reader: TaskReader) -> bool:
-    """Check whether the last run has published its records, and has then failed."""
-    runs = reader.facts.runs
-    fact = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
-    return fact is not None and fact.loaded is not None and fact.state == "failed"

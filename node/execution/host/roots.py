@@ -15,8 +15,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from structlog import get_logger
-
 from collect_node.plugin import Permanent
 from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from state.storage.durable import sync_folder
@@ -24,7 +22,6 @@ from state.storage.durable import sync_folder
 if TYPE_CHECKING:
     from node.config.config import Config
 
-log = get_logger(__name__)
 
 DEFAULT_ROOT = "default"
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
@@ -177,6 +174,9 @@ def _repair_marker(marker: Path, root_id: str) -> str:
         file.seek(0)
         file.truncate()
         _write_root_id(file, root_id)
+    from structlog import get_logger  # slow to import, and a worker logs nothing else
+
+    log = get_logger(__name__)
     log.warning("the marker of a shared root was empty or damaged, and has been repaired", file=str(marker))
     return root_id
 

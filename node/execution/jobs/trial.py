@@ -25,8 +25,8 @@ from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.values import infer_type
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
+from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import Job, JobKey
-from node.core.stream_view import describe_stream_plan
 from node.execution.host.change_rules import build_change_context
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl

@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, cast
 
@@ -205,7 +205,11 @@ async def serve_node(sock: socket.socket) -> None:
 
 
 def main() -> None:
-    descriptor, parent = (int(argument) for argument in sys.argv[1:3])
+    run_worker(int(sys.argv[1]), int(sys.argv[2]))
+
+
+def run_worker(descriptor: int, parent: int, *, prepare: Callable[[], None] | None = None) -> None:
+    """Serve the node at this socket until it leaves. `prepare` is called first, in the environment of the jobs."""
     hide_credential_variables()
     exit_with_parent(parent)
     with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
@@ -217,6 +221,8 @@ def main() -> None:
         signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it
         signal.siginterrupt(number, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    if prepare is not None:
+        prepare()
     end = socket.socket(fileno=descriptor)
     end.setblocking(False)
     uvloop.run(serve_node(end))

@@ -1,7 +1,7 @@
 """The node's end of one worker process: starts it, sends it jobs, receives their reports, and kills it.
 
-A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
-has threads. It exits when the socket closes, and the kernel kills it when its node dies.
+A worker is a process at the other end of a socket pair. It exits when the socket closes, and the kernel kills it when
+its node dies.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from node.execution.host.plugin_calls import CheckRunReading
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.job import build_report
-from node.execution.workers.spawning import spawn_worker
+from node.execution.workers.spawning import WorkerProcess, spawn_worker
 from node.execution.workers.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
@@ -272,7 +272,7 @@ class Worker(asyncio.Protocol):
             self.exited.set_result(None)
 
 
-def _reap_process(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
+def _reap_process(process: WorkerProcess, *, kill_at_once: bool) -> int:
     try:
         return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
     except subprocess.TimeoutExpired:

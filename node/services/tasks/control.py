@@ -5,7 +5,6 @@
 
 import asyncio
 import contextlib
-import shlex
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
@@ -44,7 +43,7 @@ from node.calls import Ask, Call, CheckSiteRunsTask, CountUndelivered, ListSites
 from node.core import user_facts
 from node.core.change_view import find_change_position
 from node.core.conflict_view import explain_superseded_task
-from node.core.scheduling.bound_names import collect_bound_names, describe_held_names
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
@@ -61,7 +60,7 @@ from node.services.tasks.losses import CopyInspections, ReplacedCopies, TaskLoss
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
-from node.services.tasks.store import TaskStore, describe_changed_task, name_run
+from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits
 from node.source_slots import SourceReleases
 from node.spec import credentials
@@ -681,21 +680,6 @@ def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) 
         f"the settings of stream {name!r} have changed: the next run collects it again, and {effect}"
         for name in list_changed_rules(before, after, registry)
     ]
-
-
-def explain_acceptance(start: StartRun, reader: TaskReader) -> list[str]:
-    """Name what a run accepts. Rows that an incremental task has copied meanwhile lack the new columns."""
-    if not start.accepted:
-        return []
-    texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
-    incomplete = [stream for stream, columns in start.accepted.items() if columns]
-    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
-        only = "".join(
-            f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
-        )
-        command = f"collect run {reader.group.name or reader.id} --full-refresh{only}"
-        texts.append(f"rows that were copied earlier lack the new columns until they change; `{command}` fills them in")
-    return texts
 
 
 def _start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:

@@ -1,18 +1,20 @@
 """Reads and writes the tasks in the slots that this node holds. A write returns once enough disks have it."""
 
 import asyncio
+import shlex
 import uuid
 from collections.abc import Mapping
 
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
 from node.core import user_facts
+from node.core.scheduling.bound_names import describe_held_names
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
 from sharding.ids import TaskId, parse_task_id
-from state.commands import Command, Delete
+from state.commands import Command, Delete, StartRun
 
 
 class TaskStore:
@@ -115,3 +117,18 @@ def name_run(kind: str, reader: TaskReader, key: str) -> str:
     return user_facts.derive_run_id(
         kind, reader.group.tenant, key, now_ms=read_wall_ms(), revision=revision, known=known
     )
+
+
+def explain_acceptance(start: StartRun, reader: TaskReader) -> list[str]:
+    """Name what a run accepts. Rows that an incremental task has copied meanwhile lack the new columns."""
+    if not start.accepted:
+        return []
+    texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
+    incomplete = [stream for stream, columns in start.accepted.items() if columns]
+    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
+        only = "".join(
+            f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
+        )
+        command = f"collect run {reader.group.name or reader.id} --full-refresh{only}"
+        texts.append(f"rows that were copied earlier lack the new columns until they change; `{command}` fills them in")
+    return texts

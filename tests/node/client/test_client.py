@@ -18,7 +18,7 @@ from gossip.member import Member
 from node.api.server import HttpServer
 from node.problems import Refused, build_refusal
 from node.service import Service, ServiceHost
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import get_server_url, open_host, serve_services

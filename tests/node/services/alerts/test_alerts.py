@@ -20,10 +20,10 @@ from collect_node.schema.alerts import Alert, AlertSetup, Silence
 from node.cli.app import run_command
 from node.execution.host.secrets import Secrets
 from node.service import Service
-from node.services import SERVICES
 from node.services.alerts.delivery import AlertSender, DeliveryError
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
+from node.services.catalog import SERVICES
 from plugins.bench import BenchSource
 from plugins.net import NetworkRules
 from plugins.registry import Registry

@@ -18,7 +18,7 @@ from collect_node import AsyncClient
 from collect_node.schema.tasks import Task
 from node.core.scheduling.results import RunCounters
 from node.service import Metric, Service
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from node.services.metrics import MAX_LABEL_VALUES, Exposition
 from node.services.tasks.service import collect_run_metrics
 from tests.node.core.harness import CoreHarness

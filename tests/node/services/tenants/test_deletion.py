@@ -16,7 +16,7 @@ from msgspec.json import encode
 from collect_node import AsyncClient, ProblemError
 from node.execution.host.plugin_calls import ReadCache, WriteCache
 from node.service import Service
-from node.services import SERVICES
+from node.services.catalog import SERVICES
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant

@@ -1,0 +1,32 @@
+"""A planned stream as the API shows it. Workers use this module, so it must not import the scheduler."""
+
+from collections.abc import Iterator
+
+from collect_node.plugin import ordering
+from collect_node.schema.tasks import StreamStatus
+from state.facts import StreamPlan
+
+
+def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
+    """Describe a stream as it is before its run begins."""
+    default_mode = "replace" if stream.mode == "full" else "append"
+    return StreamStatus(
+        name=stream.name,
+        state=stream.status or "pending",
+        mode=stream.mode if stream.sinks else None,
+        write_modes=[sink.mode or default_mode for sink in stream.sinks],
+        key=next((sink.key for sink in stream.sinks if sink.key), []),
+        cursor_field=stream.cursor_field or None,
+        cursor=ordering.unwrap_cursor(stream.cursor),
+        error=stream.error or None,
+        warnings=[*stream.warnings, *_describe_order(stream)],
+        label=stream.label or None,
+    )
+
+
+def _describe_order(stream: StreamPlan) -> Iterator[str]:
+    if stream.after and not stream.status:
+        yield (
+            f"runs after {', '.join(stream.after)} because of foreign keys in the sink; to publish all tables in one "
+            "transaction instead, set combine_streams = true"
+        )
