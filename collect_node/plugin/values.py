@@ -37,6 +37,7 @@ MAX_INFERRED_DIGITS = 38
 """The highest precision of an inferred decimal: the most that all common systems have."""
 
 _NUMBER = re.compile(r"[+-]?((0|[1-9]\d*)(\.\d*)?|\.\d+)([eE][+-]?\d{1,4})?", re.ASCII)
+_PLAIN_INTEGER = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 _CODE = re.compile(r"\s*(\+\d+|[+-]?\d+[eE]\d+)\s*", re.ASCII)
 _NOT_FINITE = re.compile(r"nan|[+-]?inf(inity)?", re.IGNORECASE)
 _PLAIN_INSTANT = re.compile(r"\d{4}-\d\d-\d\d(?:[T ](?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?Z?)?", re.ASCII)
@@ -178,8 +179,10 @@ def _convert_boolean(_: Type, value: Any) -> bool:
 
 
 def _convert_integer(target: Type, value: Any) -> int:
-    number = _to_number(value)
     (low, high) = INTEGER_RANGES[target.kind]
+    if type(value) is str and _PLAIN_INTEGER.fullmatch(value) and low <= (whole := int(value)) <= high:
+        return whole  # as below, in a third of the time
+    number = _to_number(value)
     if is_special_number(number) or not low <= number <= high:
         raise ValueError("it is out of range")
     if number != int(number):
@@ -378,9 +381,12 @@ _CONVERTERS: dict[str, Callable[[Type, Any], Any]] = {
 
 def infer_type(values: Sequence[Any]) -> Type:
     """Infer the type of a field from the classes of its values. Text stays text, whatever it spells."""
+    present = [value for value in values if value is not None]
     groups: dict[Type, list[Any]] = {}
-    for value in values:
-        if value is not None:
+    if len(set(map(type, present))) == 1 and not isinstance(present[0], dt.datetime):
+        groups[_classify_value(present[0])] = present
+    else:
+        for value in present:
             groups.setdefault(_classify_value(value), []).append(value)
     if not groups:
         return types.NULL

@@ -4,6 +4,8 @@ import contextlib
 import functools
 import importlib
 import os
+import selectors
+import socket
 from collections.abc import Iterator
 
 from node.cli.copy.job import CopyJob
@@ -13,8 +15,8 @@ from plugins.registry import Registry
 
 MAX_FORKED_WORKERS = 4
 """The default number of shards. Each fork takes a few milliseconds, also if its worker is never used."""
-PRELOADED_MODULES = ("pyarrow", "pyarrow.compute")
-"""Nearly every job needs these, and the first worker has nothing else to do until the node has started."""
+PRELOAD_DELAY = 0.15
+"""Seconds for which the further workers leave the cores to the node and the first worker, until those have loaded."""
 
 
 @contextlib.contextmanager
@@ -37,12 +39,15 @@ def _fork_workers(count: int) -> None:
     from node.execution.workers.worker import run_worker
 
     freeze_loaded_objects()  # a garbage collection in a worker would copy every page that holds one
-    start_spare_worker(functools.partial(run_worker, prepare=_preload_modules))
-    for _ in range(1, min(count, MAX_FORKED_WORKERS)):
-        start_spare_worker(run_worker)
+    for number in range(min(count, MAX_FORKED_WORKERS)):
+        prepare = functools.partial(_preload_modules, delay=PRELOAD_DELAY if number else 0)
+        start_spare_worker(functools.partial(run_worker, prepare=prepare))
 
 
-def _preload_modules() -> None:
-    for name in PRELOADED_MODULES:
-        with contextlib.suppress(ImportError):  # a job that needs it reports the error
-            importlib.import_module(name)
+def _preload_modules(connection: socket.socket, *, delay: float) -> None:
+    """Import pyarrow, which nearly every job needs: after `delay` seconds, or as soon as the node speaks."""
+    with selectors.DefaultSelector() as selector:
+        selector.register(connection, selectors.EVENT_READ)
+        selector.select(delay)
+    with contextlib.suppress(ImportError):  # a job that needs it reports the error
+        importlib.import_module("collect_node.plugin.arrow")

@@ -208,7 +208,7 @@ def main() -> None:
     run_worker(int(sys.argv[1]), int(sys.argv[2]))
 
 
-def run_worker(descriptor: int, parent: int, *, prepare: Callable[[], None] | None = None) -> None:
+def run_worker(descriptor: int, parent: int, *, prepare: Callable[[socket.socket], None] | None = None) -> None:
     """Serve the node at this socket until it leaves. `prepare` is called first, in the environment of the jobs."""
     hide_credential_variables()
     exit_with_parent(parent)
@@ -221,8 +221,8 @@ def run_worker(descriptor: int, parent: int, *, prepare: Callable[[], None] | No
         signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it
         signal.siginterrupt(number, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
-    if prepare is not None:
-        prepare()
     end = socket.socket(fileno=descriptor)
     end.setblocking(False)
+    if prepare is not None:
+        prepare(end)
     uvloop.run(serve_node(end))

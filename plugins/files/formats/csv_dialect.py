@@ -187,6 +187,8 @@ def parse_csv(lines: Iterable[str], delimiter: str, options: CsvOptions, *, trim
 
 def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
     widths: list[int] = []
+    if delimiter not in "".join(lines):
+        return widths
     with contextlib.suppress(csv.Error):
         widths.extend(map(len, parse_csv(lines, delimiter, options)))  # keeps those before an error
     return widths
@@ -219,6 +221,8 @@ def has_row_names(lines: Sequence[str], header: Sequence[str], rows: Sequence[Se
 
 def check_header(width: int, rows: Sequence[Sequence[str]], line: int, name: str) -> None:
     """Raise Permanent if the header has fewer columns than most rows below it. `line`: its number in the file."""
+    if max(map(len, rows), default=0) <= width:
+        return
     widths = [len(row) if has_surplus_values(row, width) else min(len(row), width) for row in rows if row]
     count, common = find_common_width(widths)
     if width < common and 2 * count > len(widths):

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from collect_node.plugin import Field, types
 from collect_node.plugin.arrow import to_arrow_type
@@ -21,6 +22,7 @@ from plugins.files.reading.columns import build_column
 
 _CHECKED_CLASSES = {types.INT64: int | None, types.TEXT: str | None, types.BOOLEAN: bool | None, types.NULL: None}
 """The decoder itself checks the values of these types."""
+_encoder = msgspec.json.Encoder()
 
 
 def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, Cast]) -> pa.Table | None:
@@ -55,11 +57,22 @@ def _build_array(values: list[Any], field: Field, cast: Cast | None) -> pa.Array
     if _is_checked(field):
         return pa.array(values, to_arrow_type(field.type))
     text = b"[%b]" % b",".join(values)  # so only these fields are searched for long numbers
-    values = from_json(text) if has_long_numbers(text) else msgspec.json.decode(text)
+    is_long = has_long_numbers(text)
+    values = from_json(text) if is_long else msgspec.json.decode(text)
     if cast is not None:
         values, fits = cast.convert_json_values(values)
         return build_column(values, field.type) if fits else None
     classes = set(map(type, values)) - {type(None)}
     if field.type == types.FLOAT64 and classes <= {int, float}:
         return pa.array(values, pa.float64())  # it refuses an integer above 2**53
-    return build_column(values, field.type) if field.type == types.JSON and classes <= {list, dict} else None
+    if field.type != types.JSON or not classes <= {list, dict}:
+        return None
+    return build_column(values, field.type) if is_long else _encode_documents(values)
+
+
+def _encode_documents(values: list[Any]) -> pa.Array:
+    """Do what `build_column` does for decoded lists, objects and nulls, without a call for each value."""
+    lines = pa.array([_encoder.encode_lines(values)], pa.string())
+    texts = pc.split_pattern(lines, "\n").flatten()[: len(values)]
+    texts = pc.if_else(pc.equal(texts, "null"), pa.scalar(None, pa.string()), texts)
+    return pa.ExtensionArray.from_storage(to_arrow_type(types.JSON), texts)

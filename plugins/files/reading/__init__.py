@@ -1,11 +1,12 @@
 """What all file sources share.
 
-source      the base class: plans the shards of a run, and reads each one from a position
-shards      describes in a plan which parts of which files a shard reads
-seen_files  remembers what earlier runs have read, so that an incremental run reads only new data
-lines       reads whole lines with their exact byte offsets, and refuses files of another format
-blocks      reads text formats as Arrow tables, and hands doubtful blocks to the row path
-inference   infers the types of CSV columns
-casts       converts text to numbers, dates and other types
-columns     selects rows of Arrow tables and adds fields to them
+source         the base class: plans the shards of a run, and reads each one from a position
+shards         describes in a plan which parts of which files a shard reads
+seen_files     remembers what earlier runs have read, so that an incremental run reads only new data
+lines          reads whole lines with their exact byte offsets, and refuses files of another format
+blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
+small_batches  joins the batches of small files
+inference      infers the types of CSV columns
+casts          converts text to numbers, dates and other types
+columns        selects rows of Arrow tables and adds fields to them
 """

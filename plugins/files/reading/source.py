@@ -20,7 +20,7 @@ import contextlib
 import functools
 import itertools
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
@@ -31,6 +31,7 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     CollectContext,
+    CollectError,
     CollectRequest,
     Columns,
     Dropped,
@@ -65,6 +66,7 @@ from plugins.files.reading.shards import (
     parse_shard_flags,
     pin_segment,
 )
+from plugins.files.reading.small_batches import join_small_batches
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_location
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -72,9 +74,11 @@ from plugins.files.stores.compression import ARCHIVES, Compression, detect_codec
 from plugins.files.stores.inputs import (
     InputFile,
     InputOptions,
+    LocalFiles,
     build_file_changed_error,
     find_input,
     has_partial_line,
+    inspect_file,
     list_inputs,
 )
 from plugins.files.stores.sftp import Sftp
@@ -114,6 +118,8 @@ SCHEMA_SAMPLE_BYTES = 1 << 20
 SCHEMA_SAMPLE_FILES = 32
 SCHEMA_SAMPLE_PLACES = 8
 """If there are fewer files than this, the sample comes from several places in each."""
+MANY_FILES = 100
+"""From this number on, opening all files takes a noticeable part of a small copy."""
 MAX_SEEN_FILES = 100_000
 """Files whose ends a task remembers. Each costs some 50 bytes in the ledger, and in the message that starts a run."""
 
@@ -449,7 +455,17 @@ class FileSource(Source[FileOptionsT]):
 
     async def check_connection(self) -> None:
         """Raise CollectError if there is no file, or if the first one cannot be read."""
-        await asyncio.to_thread(self._sample_records)
+        if not await asyncio.to_thread(self._can_read_first_of_many):
+            await asyncio.to_thread(self._sample_records)
+
+    def _can_read_first_of_many(self) -> bool:
+        """Check whether there are many local files, and the first has a record. The others need not be opened then."""
+        if not isinstance(self._location, LocalFiles) or len(names := self._location.match_names()) < MANY_FILES:
+            return False
+        with contextlib.suppress(CollectError):  # it may be an upload in progress, which a full listing leaves out
+            file = self._location.find_file(names[0])
+            return file is not None and bool(self._read_first_records(inspect_file(file, self._input_options)))
+        return False
 
     async def discover(self) -> list[Stream]:
         """List all files as one stream, with the types of a sample."""
@@ -462,8 +478,10 @@ class FileSource(Source[FileOptionsT]):
         return self._infer_schema([self._pin_whole_file(input_file) for input_file in spread_evenly(inputs)])
 
     def _sample_records(self) -> list[Record]:
+        return self._read_first_records(self._list_inputs())
+
+    def _read_first_records(self, inputs: Sequence[InputFile]) -> list[Record]:
         """Return the first records of the first file that has any."""
-        inputs = self._list_inputs()
         flags = self._flag_partition_columns(inputs)
         for input_file in inputs:
             with contextlib.closing(self._open_segment(Segment(input_file), None, "", flags)) as reader:
@@ -474,8 +492,14 @@ class FileSource(Source[FileOptionsT]):
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         return await asyncio.to_thread(self._plan_run, request)
 
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches of the shard. If it selects rows, a batch may hold none and only move the position."""
+        batches = self._read_segments(context)
+        if not isinstance(context.shard.end, list) or self._may_block():
+            return batches
+        return join_small_batches(batches, max_records=context.batch_records, max_bytes=context.batch_bytes)
+
+    async def _read_segments(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position = context.resume
         self._set_mode(context.request)
         is_bundle = isinstance(context.shard.end, list)
@@ -516,9 +540,12 @@ class FileSource(Source[FileOptionsT]):
         self._stop.set()
         self._exit_stack.close()
 
+    def _may_block(self) -> bool:
+        return self.reads_in_thread or is_url(self.options.path)
+
     async def _call_blocking(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function that reads. For remote files it runs in a thread, because it blocks."""
-        if self.reads_in_thread or is_url(self.options.path):
+        if self._may_block():
             return await asyncio.to_thread(function, *arguments)
         return function(*arguments)
 
@@ -602,8 +629,7 @@ class FileSource(Source[FileOptionsT]):
             with contextlib.suppress(Permanent):  # the shard of that file reports it
                 for schema, records in self._read_samples(segment, len(sampled)):
                     declared |= {field.name: field for field in schema.fields if not field.inferred}
-                    for name, value in itertools.chain.from_iterable(map(dict.items, records)):
-                        columns[name].append(value)
+                    _append_to_columns(records, columns)
                     columns |= {field.name: [] for field in schema.fields if field.name not in columns}
         if len(columns) > MAX_FIELDS:
             return Schema()
@@ -838,6 +864,17 @@ class FileSource(Source[FileOptionsT]):
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"
         return build_file_changed_error(f"path {self.options.path!r}", change)
+
+
+def _append_to_columns(records: Sequence[Record], columns: collections.defaultdict[str, list[Any]]) -> None:
+    """Append each value to the list of its field."""
+    names = dict.fromkeys(itertools.chain.from_iterable(records))
+    if sum(map(len, records)) == len(names) * len(records):  # all have the same fields
+        for name in names:
+            columns[name] += map(itemgetter(name), records)
+    else:
+        for name, value in itertools.chain.from_iterable(map(dict.items, records)):
+            columns[name].append(value)
 
 
 def spread_evenly(files: Sequence[Result]) -> Sequence[Result]:

@@ -31,7 +31,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.options import InvalidOption
-from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
+from collect_node.plugin.tree import OpenFolder, OutsideRoot, get_fixed_prefix, is_pattern
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
 from plugins.files.stores.tar import Member, list_tar_members, open_tar_member
@@ -55,6 +55,8 @@ COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
 }
 """By the suffix of the file. Closing a compressor leaves its file open."""
 _HIDDEN_MEMBER = re.compile(r"^__MACOSX/|(?:^|/)\.(?!\.?/)")
+MAGIC_BYTES = 16
+"""The first bytes of a file, which show its compression."""
 MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
 
@@ -115,8 +117,31 @@ class LocalFiles(FileLocation):
         self._tree, self._pattern = roots.open_tree(path)
         self._root = path.removesuffix(self._pattern)
         self._prefix = get_fixed_prefix(self._pattern)
+        self._has_wildcard = is_pattern(self._pattern)
+        self._last_folder: tuple[str, OpenFolder] | None = None
+        """The path of the folder of the last file, and that folder. It closes when nothing refers to it."""
+
+    def close(self) -> None:
+        self._last_folder = None
+
+    def _open_file(self, relative: str) -> IO[bytes]:
+        """Open a file as `Tree.open` does. Walking to its folder takes longer than reading a small file."""
+        parent, _, name = relative.rpartition("/")
+        if self._has_wildcard and name not in ("", ".", ".."):
+            with contextlib.suppress(OSError):  # the walk follows a link, or reports the error
+                last = self._last_folder
+                if last is None or last[0] != parent:
+                    last = self._last_folder = parent, self._tree.open_folder(parent)
+                return last[1].open(name)
+        self._last_folder = None
+        return self._tree.open(relative)
 
     def list_files(self) -> list[StoredFile]:
+        return [file for name in self.match_names() if (file := self.find_file(name)) is not None]
+
+    def match_names(self) -> list[str]:
+        """List the names of the files without opening them. Raises as `list_files` does."""
+        self._last_folder = None
         with translate_read_errors(self._path):
             try:
                 names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
@@ -125,13 +150,14 @@ class LocalFiles(FileLocation):
                 raise Permanent(problem, code="path") from None
         if not names:
             raise Permanent(f"path {self._path!r}: no such file{self._suggest_path()}", code="source-missing")
-        return [file for name in names if (file := self.find_file(f"{self._root}{name}")) is not None]
+        return [f"{self._root}{name}" for name in names]
 
     def find_file(self, name: str) -> StoredFile | None:
         relative = name.removeprefix(self._root)
         try:
-            with self._tree.open(relative) as file:
+            with self._open_file(relative) as file:
                 status = os.fstat(file.fileno())
+                head = file.read(MAGIC_BYTES)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -140,7 +166,8 @@ class LocalFiles(FileLocation):
             name=name,
             label=relative.removeprefix(self._prefix),
             size=status.st_size,
-            open=lambda: self._tree.open(relative),
+            open=lambda: self._open_file(relative),
+            head=head,
             modified_at=max(status.st_mtime, status.st_ctime),  # a copy may keep the time of the original
             inode=status.st_ino,
             stamp=f"{status.st_size}-{status.st_mtime_ns}",
@@ -202,7 +229,7 @@ class InputFile(msgspec.Struct, frozen=True):
     @property
     def version_id(self) -> str:
         """Identify the file by its name and content."""
-        return hash_text(f"{self.name}\0{self.content_id}")
+        return _hash_version(self.name, self.content_id)
 
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
@@ -244,6 +271,10 @@ def _split_codec(member: str) -> tuple[str, Compression]:
     stem, dot, suffix = member.lower().rpartition(".")
     codec = SUFFIXES.get(dot + suffix, "none")
     return (stem, codec) if codec in DECOMPRESSORS else (member.lower(), "none")
+
+
+def _hash_version(name: str, content_id: str) -> str:
+    return hash_text(f"{name}\0{content_id}")
 
 
 def hash_text(text: str) -> str:
@@ -295,7 +326,7 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
     if options.pins_remote and file.is_remote:
         file = msgspec.structs.replace(file, version=file.stamp)
     with translate_read_errors(file.name):
-        first = file.head or _read_range(file, 0, 16)
+        first = file.head or _read_range(file, 0, MAGIC_BYTES)
         codec = options.compression
         try:
             if codec == "auto":
@@ -375,6 +406,9 @@ MAX_CACHED_PATHS = 4
 
 def find_input(location: FileLocation, key: str, options: InputOptions, version_id: str) -> InputFile | None:
     """Find the file with this `version_id`, or None. Raises as `list_inputs` does. `key`: identifies the location."""
+    if isinstance(location, LocalFiles) and version_id not in _name_cache.get((key, options), {}):
+        # The name alone gives the id of a plain file, so the other files need not be opened.
+        _cache_names(key, options, {_hash_version(name, ""): name for name in location.match_names()})
     if (name := _name_cache.get((key, options), {}).get(version_id)) is not None:
         with contextlib.suppress(CollectError):  # the file may be gone; then look at all files
             file = location.find_file(name)
@@ -382,11 +416,15 @@ def find_input(location: FileLocation, key: str, options: InputOptions, version_
                 if input_file.version_id == version_id:
                     return input_file
     inputs = list_inputs(location, options, skips_damaged=True)  # other files may be in the middle of an upload
+    _cache_names(key, options, {input_file.version_id: input_file.file.name for input_file in inputs})
+    return next((input_file for input_file in inputs if input_file.version_id == version_id), None)
+
+
+def _cache_names(key: str, options: InputOptions, names: dict[str, str]) -> None:
     _name_cache.pop((key, options), None)
     while len(_name_cache) >= MAX_CACHED_PATHS:
         del _name_cache[next(iter(_name_cache))]
-    _name_cache[key, options] = {input_file.version_id: input_file.file.name for input_file in inputs}
-    return next((input_file for input_file in inputs if input_file.version_id == version_id), None)
+    _name_cache[key, options] = names
 
 
 def has_partial_line(input_file: InputFile, end: int | None) -> bool:

@@ -67,6 +67,8 @@ class CompleteFiles(FileLocation):
         self._warn = warn
         self._stop = stop
         self._first_seen: dict[tuple[str, str], float] = {}
+        self._writers: dict[str, bool | None] = {}
+        """The last answer of `detect_writer` for each file."""
 
     def find_file(self, name: str) -> StoredFile | None:
         return self._location.find_file(name)
@@ -103,6 +105,8 @@ class CompleteFiles(FileLocation):
 
     def _may_be_stalled(self, file: StoredFile) -> bool:
         """Only a text file is still valid when its end is missing. Only Linux is expected to tell about writers."""
+        if self._writers.get(file.name) is not None:
+            return False
         is_text = self._rules.has_lines and not _is_packed(file.name)
         is_recent = bool(file.stamp) and time.time() - file.modified_at < CUT_OFF_SECONDS
         is_unusual = file.is_remote or hasattr(fcntl, "F_SETLEASE")
@@ -130,7 +134,9 @@ class CompleteFiles(FileLocation):
             return 0, ""
         is_text = rules.has_lines and not _is_packed(file.name)
         follows = rules.follows if is_text and not file.is_remote and rules.min_age is None else "none"
-        has_writer = follows != "all" and detect_writer(file)
+        has_writer: bool | None = False
+        if follows != "all":
+            has_writer = self._writers[file.name] = detect_writer(file)
         if has_writer:
             return 0.25, "a program has it open for writing"
         if follows != "none" and has_writer is False:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import CollectContext, Permanent, ShardPlan
+from collect_node.plugin import Batch, CollectContext, Permanent, ShardPlan
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
@@ -61,3 +61,41 @@ async def test_files_that_come_go_and_change_meanwhile(tmp_path: Path) -> None:
             await read_shard(source, plan)
     source, plans = await plan_source(tmp_path, "*.gz", 3)
     assert [await read_shard(source, plan) for plan in plans] == [["a"], ["b"], ["other", "rows"]]
+
+
+async def test_small_files_share_batches_and_resume_after_each(tmp_path: Path) -> None:
+    expected = []
+    for number in range(FILE_COUNT):
+        name = "b" if number == 25 else "a"  # another schema
+        values = [f"{number}-{row}" for row in range(2000 if number == 10 else number % 4)]
+        (tmp_path / f"{number:02}.csv").write_text("\n".join([name, *values, ""]))
+        expected += [{name: value} for value in values]
+    source, (plan,) = await plan_source(tmp_path, "*.csv", 1)
+
+    async def read_batches(resume: Any) -> list[Batch]:
+        context = CollectContext(request=make_request(), shard=plan, resume=resume, batch_records=1500)
+        return [batch async for batch in source.collect(context)]
+
+    batches = await read_batches(None)
+    assert [record for batch in batches for record in batch.records] == expected
+    assert len([batch for batch in batches if batch.records]) < FILE_COUNT / 2
+    assert max(len(batch.records) for batch in batches) <= 1500
+    assert [batch.start for batch in batches] == [None, *(batch.end for batch in batches[:-1])]
+    done = 0
+    for batch in batches:
+        assert all(record.keys() == batch.schema.index_fields().keys() for record in batch.records)
+        done += len(batch.records)
+        assert [record for later in await read_batches(batch.end) for record in later.records] == expected[done:]
+
+
+async def test_a_link_among_many_files_is_followed_only_within_the_root(tmp_path: Path) -> None:
+    (root := tmp_path / "root").mkdir()
+    (tmp_path / "outside").write_text("a\nsecret\n")
+    (root / "inside").write_text("a\nlinked\n")
+    (root / "1.csv").write_text("a\nplain\n")
+    (root / "2.csv").symlink_to("inside")
+    source, (plan,) = await plan_source(root, "*.csv", 1)
+    assert await read_shard(source, plan) == ["plain", "linked"]
+    (root / "3.csv").symlink_to("../outside")
+    with pytest.raises(Permanent, match="outside of its root"):
+        await plan_source(root, "*.csv", 1)

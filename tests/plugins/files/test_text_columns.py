@@ -14,11 +14,14 @@ import pytest
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
-from collect_node.plugin import Permanent, Range, Since
+from collect_node.plugin import Field, Permanent, Range, Since
+from collect_node.plugin.types import JSON
 from plugins.files.formats import csv_columns
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
+from plugins.files.formats.jsonl_columns import parse_records
 from plugins.files.reading import blocks, lines
+from plugins.files.reading.columns import build_column
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 
 generated = settings(deadline=None, max_examples=25, database=None, phases=[Phase.generate])  # shrinking takes minutes
@@ -190,3 +193,24 @@ def test_arrow_reads_a_regular_block_as_python_does(text: str) -> None:
         if (table := csv_columns.parse_texts(block, "utf-8", "abc"[:width], ",", '"')) is not None:
             expected = list(csv.reader(io.StringIO(block.decode(), newline="\n"), strict=True))
             assert [list(row.values()) for row in table.to_pylist()] == expected
+
+
+_LEAVES = (
+    st.none() | st.booleans() | st.integers(-(10**9), 10**9) | st.sampled_from([1.5, 1e2, -0.0, "null"]) | st.text()
+)
+_VALUES = st.recursive(
+    _LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3)
+)
+
+
+@settings(generated, max_examples=50)
+@given(st.lists(_VALUES.filter(lambda value: isinstance(value, list | dict | None)), min_size=1, max_size=5))
+def test_a_column_of_documents_has_the_texts_of_the_row_path(documents: list[Any]) -> None:
+    block = "".join(json.dumps({"doc": document}) + "\n" for document in documents).encode()
+    table = parse_records(block, (Field("doc", JSON, inferred=True),), {})
+    by_value = build_column(documents, JSON)
+    assert table is not None
+    assert by_value is not None
+    texts = table["doc"].to_pylist()
+    assert texts == by_value.to_pylist()
+    assert [text and json.loads(text) for text in texts] == documents
