@@ -20,7 +20,7 @@ FILE_COUNT = 40
 async def plan_source(folder: Path, path: str, shards: int) -> tuple[CsvSource, Sequence[ShardPlan]]:
     source = CsvSource()
     await source.initialize(make_context(CsvOptions(path=path), roots=FolderRoots(folder)))
-    return source, await source.plan(make_request(hints={"shards": shards}))
+    return source, await source.plan(make_request(hints={"shards": shards}, needs_order=shards == 1))
 
 
 async def read_shard(source: CsvSource, plan: ShardPlan) -> list[Any]:

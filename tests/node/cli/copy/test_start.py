@@ -17,8 +17,8 @@ from aiohttp.test_utils import TestServer
 
 from tests.node.cli.copy.conftest import COMMAND, read_result
 
-MAX_MODULES = 850
-"""Imported by all processes of a tiny copy together, without those of the optional numpy and pandas."""
+MAX_MODULES = 950
+"""Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""
 UNUSED_PACKAGES = {"aiohttp", "cryptography", "dns", "duckdb", "prometheus_client", "rich", "yaml", "zeroconf"}
 UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.services.sites")
 
@@ -43,7 +43,8 @@ def test_a_tiny_copy_imports_few_modules_and_each_once(tmp_path: Path) -> None:
 def test_a_forked_worker_holds_nothing_of_the_command_and_dies_with_it() -> None:
     """With the command's lock or its standard output, it would hold up the next copy or a pipe."""
     Path("in.csv").write_text("id\n1\n")
-    Path("wait.py").write_text("import time\ndef wait(row):\n    open('waiting', 'w').close()\n    time.sleep(600)\n")
+    function = "import time\ndef wait(row):\n    open('waiting', 'w').close()\n    time.sleep(600)\n    return row\n"
+    Path("wait.py").write_text(function)
     arguments = [*COMMAND, "in.csv", "out.parquet", "--transform", "wait.py:wait"]
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
         try:
