@@ -79,6 +79,15 @@ class AcceptsStructs(Capability):
         """Whether the sink only encodes records with msgspec, so that they may be structs instead of dicts."""
 
 
+class AcceptsEncodedRows(Capability):
+    """A source of the same system may skip decoding its rows."""
+
+    @property
+    @abstractmethod
+    def accepted_encoding(self) -> str:
+        """The encoding of the `EncodedRows` that the sink takes; "" for none."""
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
-    RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, AcceptsStructs,
+    RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, AcceptsStructs, AcceptsEncodedRows,
 )  # fmt: skip

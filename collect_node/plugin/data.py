@@ -4,7 +4,7 @@ import contextlib
 import datetime as dt
 import enum
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, overload
 from urllib.parse import unquote
 
@@ -115,6 +115,48 @@ class Columns(Sequence[Record]):
         ]
 
 
+class EncodedRows(Sequence[Record]):
+    """Records as a database has sent them. A sink of the same system can pass them on without decoding them.
+
+    Only for built-in plugins; see `CollectContext.accepts_encoding`. Reading a record decodes all of them.
+
+    Args:
+        encoding: The name of the format.
+        rows: The bytes of each record. They hold the fields of the batch's schema, in that order.
+        decode: Returns the records of some rows, as a list or as `Columns`.
+
+    """
+
+    __slots__ = ("_decode", "_decoded", "encoding", "rows")
+
+    def __init__(
+        self, encoding: str, rows: Sequence[bytes], decode: Callable[[Sequence[bytes]], Sequence[Record]]
+    ) -> None:
+        self.encoding = encoding
+        self.rows = rows
+        self._decode = decode
+        self._decoded: Sequence[Record] | None = None
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __iter__(self) -> Iterator[Record]:
+        return iter(self.decode_records())
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.decode_records()[index]
+
+    def decode_records(self) -> Sequence[Record]:
+        """Return the same list or `Columns` each time, because a refused record is recognised by its identity."""
+        if self._decoded is None:
+            self._decoded = self._decode(self.rows)
+        return self._decoded
+
+    def take_first(self, count: int) -> "EncodedRows":
+        """Return the first records without decoding any."""
+        return EncodedRows(self.encoding, self.rows[:count], self._decode)
+
+
 class Batch(msgspec.Struct):
     """The records of the source positions `(start, end]`: `Batch("", [{"id": 1}, {"id": 2}], None, 2)`.
 
@@ -153,7 +195,7 @@ class Batch(msgspec.Struct):
 
 def list_batch_fields(batch: Batch) -> list[str]:
     """List the fields that the schema or any record of a batch has."""
-    records = batch.records
+    records = () if isinstance(batch.records, EncodedRows) else batch.records
     shapes = [records.table.column_names] if isinstance(records, Columns) else dict.fromkeys(map(tuple, records))
     return [*dict.fromkeys([*batch.schema.index_fields(), *(name for shape in shapes for name in shape)])]
 
@@ -300,6 +342,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
         accepts_structs: The records are only encoded, so each may be a `msgspec.Struct` instead of a dict.
         accepts_columns: All transforms and sinks are `typed`, so records may be `Columns`, and values in Python form
             need no conversion. Otherwise JSON forms are cheapest.
+        accepts_encoding: Nothing transforms the records, and all sinks take `EncodedRows` with this encoding.
         changes: For a source that `captures_changes`.
         interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
         is_preview: The records are only shown, as by `collect try`, so the source should store nothing.
@@ -314,6 +357,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     batch_bytes: int = 1 << 20
     accepts_structs: bool = False
     accepts_columns: bool = False
+    accepts_encoding: str = ""
     changes: ChangeContext = ChangeContext()
     interrupted: bool = False
     is_preview: bool = False

@@ -211,6 +211,14 @@ class SchemaEvolution:
         self._report_changed_values()
         return table
 
+    def match_columns(self, declared: Schema) -> dict[str, Field] | None:
+        """Return the column of each field of a batch whose values the sink will not look at. Raises Permanent.
+
+        Returns None if the fields alone do not fill the columns.
+        """
+        fields = self._adopt_declared_fields(declared)
+        return None if self._find_missing_columns(fields) else {name: self.get_column(name) for name in fields}
+
     def _parses_json(self, field: Field | None, column: Field) -> bool:
         is_chosen = column.name in self._fixed or column.name in self._overrides
         return is_chosen and column.type.kind == "json" and _holds_plain_text(field)

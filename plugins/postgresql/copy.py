@@ -1,4 +1,4 @@
-"""Encodes rows for PostgreSQL's COPY: lists of values as CSV, and Arrow tables in the binary format or as CSV.
+"""Encodes rows for PostgreSQL's COPY: lists of values as CSV, Arrow tables as binary data or CSV, and lines as text.
 
 The server does not check the types of binary data: a bigint that is sent to a float column becomes another number. So
 the binary format is used only for the declarations in `_BINARY_TYPES`. Only the functions for tables import pyarrow.
@@ -20,8 +20,9 @@ import msgspec
 from collect_node.plugin.exact_json import JsonText, to_json, to_text
 from collect_node.plugin.types import NANOSECONDS, Type, build_list_type
 from collect_node.plugin.values import convert_value, to_json_value
-from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column
+from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column, ExtendedLines
 from plugins.sql.declarations import strip_arguments
+from plugins.sql.text_rows import escape_text, split_lines
 from plugins.sql.values import encode_float, serialize_values
 
 if TYPE_CHECKING:
@@ -128,6 +129,14 @@ def encode_rows(columns: Mapping[str, Sequence[Any]]) -> Iterator[CopyPart]:
 @functools.cache
 def _unescape_control_char(escape: bytes) -> bytes:
     return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if _CONTROL.match(escape) else escape
+
+
+def encode_lines(rows: ExtendedLines) -> Iterator[CopyPart]:
+    """Yield the lines that another server has written, about `COPY_BYTES` at a time."""
+    end = b"".join(b"\t" + escape_text(str(value)) for value in rows.constants) + b"\n"
+    parts, rest = split_lines(rows.lines, len(rows.lines), COPY_BYTES)
+    for lines in filter(None, [*parts, rest]):
+        yield CopyPart(end.join([*(line[:-1] for line in lines), b""]), {"format": "text"})
 
 
 def format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:

@@ -25,6 +25,7 @@ from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import types as postgresql_types
 from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
+from plugins.postgresql.pages import copy_page
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
@@ -37,6 +38,7 @@ from plugins.sql.database import (
     ChangeCounter,
     Column,
     Connect,
+    ExtendedLines,
     FetchRows,
     OpenTransaction,
     Row,
@@ -88,6 +90,8 @@ _OUTPUT_SETTINGS = {
     "TimeZone": "UTC", "DateStyle": "ISO", "IntervalStyle": "iso_8601", "extra_float_digits": "3", "bytea_output": "hex"
 }  # fmt: skip
 """How the server must write values."""
+_INPUT_SETTINGS = {"array_nulls": "on", "xmloption": "content"}
+"""How the server must read values. Otherwise NULL in an array could become a text, and an XML fragment be refused."""
 _REPLICATION_SETTINGS = {**_OUTPUT_SETTINGS, "replication": "database", "application_name": APPLICATION_NAME}
 
 
@@ -146,6 +150,8 @@ class Postgresql(ServerDatabase):
     default_schema = "public"
     max_name_bytes = 63
     nulls_last = swaps_tables = takes_tables = exports_snapshots = True
+    row_encoding = postgresql_types.SYSTEM
+    column_commit_bytes = 8 << 20
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
     types = {"name": "text", "integer": "bigint", "text": "text", "timestamp": "timestamptz"}
 
@@ -281,8 +287,6 @@ class Postgresql(ServerDatabase):
         await self.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
 
     async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
-        from plugins.postgresql.pages import copy_page
-
         async with self._ensure_transaction():
             return await copy_page(self._connection, statement, values, kinds, max_bytes)
 
@@ -306,6 +310,7 @@ class Postgresql(ServerDatabase):
         """Keep all settings local to the transaction, because a pooler may hand the connection to others afterwards."""
         variables = {
             **_OUTPUT_SETTINGS,
+            **_INPUT_SETTINGS,
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil(self._lock_wait * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
@@ -677,6 +682,14 @@ class Postgresql(ServerDatabase):
         names = [column.name for column in columns]
         await self._copy_rows(schema, table, names, postgresql_copy.encode_table(columns, rows), on_conflict)
 
+    def can_pass_through(self, field: Field, column: Field) -> bool:
+        return postgresql_types.can_pass_through(field, column)
+
+    async def insert_lines(
+        self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
+    ) -> None:
+        await self._copy_rows(schema, table, names, postgresql_copy.encode_lines(rows), on_conflict)
+
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
         return f"ROW({', '.join(left)})::text <> ROW({', '.join(right)})::text"
@@ -960,4 +973,5 @@ DIALECT = Dialect(
     has_schemas=True,
     create_database=Postgresql,
     choose_column=postgresql_types.choose_column,
+    row_encoding=Postgresql.row_encoding,
 )

@@ -111,6 +111,18 @@ def choose_column(field: Field) -> Field:
     return replace(field, type=from_native_type(declaration), native=(SYSTEM, declaration))
 
 
+def can_pass_through(field: Field, column: Field) -> bool:
+    """Check that a column reads the text of a source's field as the same value.
+
+    That holds for equal declarations. A type that is only known as text, such as an enum that the sink's database
+    lacks, also fits into `text`. Money and arrays of boxes are not read in the text of their own type.
+    """
+    if field.native is None or field.native[0] != SYSTEM or field.native[1].startswith(("money", "box[")):
+        return False
+    is_text = field.type in (types.TEXT, types.build_list_type(types.TEXT))
+    return column.native == field.native or (is_text and column.native == (SYSTEM, to_native_type(field.type)))
+
+
 def build_value_check(declaration: str) -> ValueCheck | None:
     """Return the check for values that a column of this declaration would change without an error, or None."""
     if limit := {"name": 63, '"char"': 1}.get(declaration.removeprefix("pg_catalog.")):

@@ -9,15 +9,19 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyarrow import csv
 
 from collect_node.plugin import arrow, times, types
 from collect_node.plugin.types import Type
 from collect_node.plugin.values import build_converter
+from plugins.sql import text_rows
 from plugins.sql.database import Column, Row
+from plugins.sql.text_rows import TextRows
 
 _ERRORS = (pa.ArrowException, ValueError, OverflowError, TypeError)
 _CLASSES = {"int64": int, "float64": float, "binary": bytes}
 _NO_UUID = "0" * 32
+_TEXT_FORMAT = csv.ParseOptions(delimiter="\t", quote_char=False, ignore_empty_lines=False)
 
 
 class TableRows(Sequence[Row]):
@@ -70,7 +74,7 @@ def build_driver_schema(kinds: Sequence[str]) -> pa.Schema:
 def build_table(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table | None:
     """Return the rows with the names and types of the columns. None: they have a value that needs a closer look."""
     try:
-        packed = rows.table if isinstance(rows, TableRows) else _pack_rows(rows, columns)
+        packed = _pack_rows(rows, columns)
         converted = [_convert_column(packed[index], column) for index, column in enumerate(columns)]
     except _ERRORS:
         return None
@@ -79,6 +83,10 @@ def build_table(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table | No
 
 def _pack_rows(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table:
     """Return the values of the columns as they are. Raises an error if one is not of its column's `driver_kind`."""
+    if isinstance(rows, TableRows):
+        return rows.table
+    if isinstance(rows, TextRows):
+        return parse_text_rows(rows, range(len(columns)))
     if type(rows[0]) is not tuple or len(rows[0]) > len(columns):  # parts of the key may follow
         rows = [row[: len(columns)] for row in rows]
     for index, column in enumerate(columns):
@@ -87,6 +95,42 @@ def _pack_rows(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table:
             raise TypeError("Arrow would convert a value of another class")
     schema = build_driver_schema([column.driver_kind for column in columns])
     return pa.Table.from_struct_array(pa.array(rows, pa.struct(schema)))
+
+
+def parse_text_rows(rows: TextRows, indexes: Sequence[int]) -> pa.Table:
+    """Return the columns with these indexes, with the values that iterating over the rows gives."""
+    schema = build_driver_schema(rows.kinds)
+    block = b"".join([b"\n", *rows.lines])  # Arrow would drop a byte order mark at the very start
+    table = csv.read_csv(
+        pa.BufferReader(block),
+        csv.ReadOptions(column_names=schema.names, skip_rows=1, use_threads=False, block_size=len(block) + 2),
+        _TEXT_FORMAT,
+        csv.ConvertOptions(
+            column_types={field.name: pa.string() if field.type == pa.binary() else field.type for field in schema},
+            include_columns=[schema.names[index] for index in indexes],
+            null_values=[text_rows.NULL],
+            true_values=["t"],
+            false_values=["f"],
+            strings_can_be_null=True,
+        ),
+    )
+    has_escapes = b"\\" in block
+    columns = []
+    for name, values in zip(table.column_names, table.columns, strict=True):
+        if schema.field(name).type == pa.binary():
+            columns.append(
+                pa.array([text and text_rows.decode_bytes(text) for text in values.to_pylist()], pa.binary())
+            )
+        else:
+            columns.append(_unescape_texts(values) if has_escapes and values.type == pa.string() else values)
+    return pa.table(columns, table.column_names)
+
+
+def _unescape_texts(texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    if any(b"\\" in chunk.buffers()[2].to_pybytes() for chunk in texts.chunks):
+        for escape, character in text_rows.ESCAPES.items():
+            texts = pc.replace_substring(texts, escape, character)
+    return texts
 
 
 def find_extreme_rows(values: pa.ChunkedArray) -> list[int]:

@@ -271,6 +271,13 @@ class RowPage(NamedTuple):
     has_python_values: bool = False
 
 
+class ExtendedLines(NamedTuple):
+    """The `lines` of `TextRows`, and the `constants` that follow the values of each."""
+
+    lines: Sequence[bytes]
+    constants: Sequence[str | int] = ()
+
+
 FetchRows = Callable[[int], Awaitable[RowPage]]
 """Fetches the next rows of a result, at most as many as its argument says. At the end it returns none."""
 
@@ -326,6 +333,8 @@ class Database(abc.ABC):
     """Whether a column is scanned so quickly that it needs no index."""
     takes_tables: ClassVar[bool] = False
     """Whether the dialect has `insert_table`."""
+    row_encoding: ClassVar[str] = ""
+    """If set, `copy_page` returns `TextRows`, and `insert_lines` takes those of a database with the same encoding."""
     column_commit_bytes: ClassVar[int] = 0
     """If not 0, Arrow columns are committed when they have this size, however many rows they are."""
 
@@ -442,7 +451,7 @@ class Database(abc.ABC):
     async def copy_page(
         self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
     ) -> RowPage | None:
-        """Do what `fetch_page` does, straight into Arrow. Returns None if there is no way.
+        """Do what `fetch_page` does, straight into Arrow or as `TextRows`. Returns None if there is no way.
 
         `kinds`: the `Column.driver_kind` of each value; "" for a part of the key that is not among the columns.
         """
@@ -778,6 +787,16 @@ class Database(abc.ABC):
         self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
     ) -> None:
         """Do what `insert_rows` does, for rows that have passed `can_insert_table`."""
+        raise NotImplementedError
+
+    def can_pass_through(self, field: Field, column: Field) -> bool:  # noqa: ARG002 -- for others
+        """Tell whether a column gets exactly the values of a source's field from the text of its `TextRows`."""
+        return False
+
+    async def insert_lines(
+        self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
+    ) -> None:
+        """Do what `insert_rows` does, for the lines of `TextRows` whose fields have passed `can_pass_through`."""
         raise NotImplementedError
 
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others

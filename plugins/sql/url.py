@@ -80,6 +80,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """Prefixes of table names that the database keeps for itself, in lower case."""
     choose_column: Callable[[Field], Field] | None = None
     """Returns the column that a sink would create for a field, as far as that is known without a connection."""
+    row_encoding: str = ""
+    """See `Database.row_encoding`."""
 
     @property
     def prefix(self) -> str:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
 from collect_node.plugin.context import SITE
-from collect_node.plugin.data import TransformNames, list_batch_fields
+from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
@@ -436,6 +436,6 @@ def _is_loaded(batch: Batch) -> bool:
 
 def _has_rows(batch: Batch) -> bool:
     """A delete has only the key, and a marker in a history has no field of its table."""
-    if isinstance(batch.records, Columns):
+    if isinstance(batch.records, Columns | EncodedRows):
         return bool(batch.records)
     return any(record.get(CHANGE) not in ("delete", "truncate", "reload") for record in batch.records)

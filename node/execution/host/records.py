@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Record, Schema, Transform, Type
+from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.ordering import get_column
 from collect_node.plugin.types import FLOAT64, FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS, TEXT
 from collect_node.plugin.values import to_json_value
@@ -81,11 +82,15 @@ async def close_stream(stream: AsyncIterator[Batch]) -> None:
 
 def list_first_records(records: Sequence[Record], limit: int) -> Sequence[Record]:
     """Return the first records without converting the others."""
+    if isinstance(records, EncodedRows):
+        records = records.take_first(limit).decode_records()
     return records.to_json_records(limit) if isinstance(records, Columns) else records[:limit]
 
 
 def slice_records(records: Sequence[Record], count: int) -> Sequence[Record]:
     """Return the first records, in the same form."""
+    if isinstance(records, EncodedRows):
+        return records.take_first(count)
     return Columns(records.table.slice(0, count)) if isinstance(records, Columns) else records[:count]
 
 

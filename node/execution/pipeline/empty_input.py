@@ -109,10 +109,12 @@ def reject_error_document(plugins: JobPlugins, batch: Batch, *, is_first: bool) 
         return batch
     if not any(replaces_rows(plugins, index) for index in range(len(plugins.spec.sink))):
         return batch
+    if plugins.registry.get_source(plugins.source).reads_tables:
+        return batch
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     is_message = is_first and len(batch.records) == 1 and plugins.spec.expect.records != 1 and _is_error_message(first)
-    if (column is None and not is_message) or plugins.registry.get_source(plugins.source).reads_tables:
+    if column is None and not is_message:
         return batch
     if column is None and all(value is None for value in first.values()):  # such as `{}`
         return replace(batch, records=[])

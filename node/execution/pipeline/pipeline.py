@@ -210,6 +210,8 @@ class Pipeline:
         self._step = self._source_step
         self._source = source = await self._plugins.create_source()
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
+        if not self._plugins.spec.transform:
+            context = replace(context, accepts_encoding=self._sinks.accepted_encoding)
         if self._is_resumed:
             context = replace(context, interrupted=True)
         self._may_flush = context.changes.whole_transactions

@@ -26,7 +26,7 @@ from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
-from plugins.capabilities import AcceptsStructs, CommitsAndPublishes, require_capability
+from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, CommitsAndPublishes, require_capability
 
 
 class _RefusedRemovals(DeadLetters):
@@ -272,6 +272,15 @@ class ShardSinks:
         if any(sink.versions for sink in self._sinks):
             return False
         return all(isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs for sink in self._sinks)
+
+    @property
+    def accepted_encoding(self) -> str:
+        """The encoding of the `EncodedRows` that all sinks take; "" if there is none."""
+        encodings = {
+            sink.plugin.accepted_encoding if isinstance(sink.plugin, AcceptsEncodedRows) and not sink.versions else ""
+            for sink in self._sinks
+        }
+        return encodings.pop() if len(encodings) == 1 else ""
 
     @property
     def all_aligned(self) -> bool:

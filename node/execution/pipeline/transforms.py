@@ -5,7 +5,7 @@ import functools
 import msgspec
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
-from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.data import EncodedRows, list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
@@ -17,7 +17,7 @@ def check_batch_type(batch: object) -> None:
     """Raise Permanent unless a source or a transform has produced a batch of dicts. Looks at the first record only."""
     if not isinstance(batch, Batch):
         raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
-    record = {} if isinstance(batch.records, Columns) else next(iter(batch.records), {})
+    record = {} if isinstance(batch.records, Columns | EncodedRows) else next(iter(batch.records), {})
     if not isinstance(record, dict | msgspec.Struct):
         raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
 

@@ -1,11 +1,18 @@
-"""Turns the rows of a shard into batches: columns where the sinks take them and all values are plain, else records."""
+"""Turns the rows of a shard into batches, in the cheapest form that the sinks take.
+
+That is the undecoded text of the database if they are of the same system, else columns if all values are plain, else
+records.
+"""
 
 import contextlib
-from collections.abc import AsyncGenerator
+import functools
+from collections.abc import AsyncGenerator, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
+from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.exact_json import to_json
 from plugins.sql.database import Database, RowPage
 from plugins.sql.reading import scan
@@ -13,6 +20,10 @@ from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import prepare_scan
+from plugins.sql.text_rows import TextRows, measure_lines
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 SIZE_SAMPLE_RECORDS = 20
 """Records sampled to estimate the size of a batch."""
@@ -34,11 +45,13 @@ class BatchReader(msgspec.Struct, frozen=True):
         rows.single_page = single_page
         position = context.resume
         max_bytes = context.batch_bytes if context.accepts_columns else 0
+        encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
         low = context.shard.start if position is None else position
         async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:
             async for page, last in slices:
                 batch = Batch(self.stream, [], position, last, schema=self.schema)
-                if not (context.accepts_columns and _fill_columns(batch, rows, page, row_filter)):
+                is_filled = encoding and _fill_encoded_rows(batch, rows, page, row_filter, encoding)
+                if not (is_filled or (context.accepts_columns and _fill_columns(batch, rows, page, row_filter))):
                     records, rejected = rows.convert_page(page)
                     filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
                     batch.records = filtered.records
@@ -52,24 +65,70 @@ class BatchReader(msgspec.Struct, frozen=True):
             yield Batch(self.stream, [], None, None, schema=self.schema)
 
 
+def _fill_encoded_rows(
+    batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None, encoding: str
+) -> bool:
+    """Give the batch its rows as the database has sent them. Returns False if they need a closer look."""
+    if not (isinstance(page.rows, TextRows) and rows.has_plain_rows):
+        return False
+    if row_filter is not None:
+        if not _is_worth_columns(page, row_filter):
+            return False
+        from plugins.sql import arrow_pages
+
+        index = [*rows.columns].index(row_filter.field)
+        cursors = arrow_pages.TableRows(arrow_pages.parse_text_rows(page.rows, [index]))
+        table = arrow_pages.build_table(cursors, [rows.columns[row_filter.field]])
+        if table is None or not _accept_all_rows(batch, rows, page, row_filter, table):
+            return False
+    batch.records = EncodedRows(encoding, page.rows.lines, functools.partial(_decode_lines, rows, page.rows.kinds))
+    batch.bytes = measure_lines(page.rows.lines)
+    return True
+
+
+def _decode_lines(rows: KeysetScan, kinds: Sequence[str], lines: Sequence[bytes]) -> Sequence[Record]:
+    page = RowPage(TextRows(lines, kinds))
+    table = _build_table(rows, page, None)
+    return rows.convert_page(page)[0] if table is None else Columns(table)
+
+
 def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> bool:
     """Give the batch its rows as columns. Returns False if they need a closer look, or are too few to gain by it."""
-    if len(page.rows) < scan.FIRST_ROWS or (row_filter is not None and not row_filter.keeps_usable_values):
+    if (table := _build_table(rows, page, row_filter)) is None:
         return False
-    from plugins.sql import arrow_pages
-
-    if (table := arrow_pages.build_table(page.rows, [*rows.columns.values()])) is None:
+    if row_filter is not None and not _accept_all_rows(batch, rows, page, row_filter, table):
         return False
-    if row_filter is not None:  # all values are usable if the lowest and the highest are
-        extremes = arrow_pages.find_extreme_rows(table[row_filter.field])
-        records, _ = rows.convert_page(RowPage([page.rows[index] for index in extremes]))
-        values = [record[row_filter.field] for record in records]
-        if not values or not all(map(row_filter.should_collect_row, values)):
-            return False
-        limited = row_filter.filter_records(records).max_cursor
-        batch.max_cursor = values[-1] if limited is None else limited
     batch.records = Columns(table)
     batch.bytes = table.nbytes
+    return True
+
+
+def _is_worth_columns(page: RowPage, row_filter: RowFilter | None) -> bool:
+    return len(page.rows) >= scan.FIRST_ROWS and (row_filter is None or row_filter.keeps_usable_values)
+
+
+def _build_table(rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> "pa.Table | None":
+    if not _is_worth_columns(page, row_filter):
+        return None
+    from plugins.sql import arrow_pages
+
+    return arrow_pages.build_table(page.rows, [*rows.columns.values()])
+
+
+def _accept_all_rows(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter, table: "pa.Table") -> bool:
+    """Set the cursor of the batch if the filter keeps every row. `table`: has the field of the filter.
+
+    All values are usable if the lowest and the highest are.
+    """
+    from plugins.sql import arrow_pages
+
+    extremes = arrow_pages.find_extreme_rows(table[row_filter.field])
+    records, _ = rows.convert_page(RowPage([page.rows[index] for index in extremes]))
+    values = [record[row_filter.field] for record in records]
+    if not values or not all(map(row_filter.should_collect_row, values)):
+        return False
+    limited = row_filter.filter_records(records).max_cursor
+    batch.max_cursor = values[-1] if limited is None else limited
     return True
 
 

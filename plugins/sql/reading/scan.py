@@ -7,6 +7,9 @@ page is fetched while the sinks store this one.
 A page of columns is sized by bytes. Its first rows show how wide the rows are, and so how many fit. Its end thus
 depends only on where it begins, and a shard that is read again gives the same batches.
 
+A database that sends `TextRows` needs no such first rows. The size of each page follows what the last one has cost; see
+`PageSize`. The lines are then cut into slices by their bytes alone, so these too are the same each time.
+
 If rows may share a position, which happens in queries and views, a page ends where the position changes.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
@@ -15,7 +18,8 @@ import asyncio
 import contextlib
 import functools
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from itertools import repeat
 from typing import Any
 
@@ -26,6 +30,7 @@ from collect_node.plugin.values import to_json_value
 from plugins.sql.database import Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation
+from plugins.sql.text_rows import TextRows, measure_lines, split_lines
 
 PAGE_ROWS = 5000
 """Rows of a page. More would save little time, and cost memory twice: a second page is on its way."""
@@ -33,6 +38,12 @@ MAX_PAGE_BYTES = 4 << 20
 """Bytes of the large values in a page. If there are more, the page ends earlier."""
 FIRST_ROWS = 32
 """The rows by which the size of a page is estimated."""
+FIRST_TEXT_ROWS = 1000
+"""Rows of the first page of `TextRows`, whose width is unknown. Most tables have no more."""
+MAX_PAGE_GROWTH = 4
+"""A page of `TextRows` may grow to this many times `MAX_PAGE_BYTES`."""
+MAX_OVERHEAD = 0.2
+"""It grows while more than this share of its time is spent on the round trips around its statement."""
 MAX_TIED_PAGES = 16
 """Rows that share a position cannot be split over pages. Together they may be this many times `MAX_PAGE_BYTES`."""
 PageGuard = Callable[[], contextlib.AbstractAsyncContextManager[None]]
@@ -58,6 +69,20 @@ class RowChunk(msgspec.Struct):
     rejected: Sequence[Rejected] = ()
 
 
+class PageSize(msgspec.Struct):
+    """The `rows` to ask for in the next page, so that it has about `bytes`."""
+
+    rows: int
+    bytes: int
+
+    def adapt_to_page(self, rows: TextRows, overhead: float) -> None:
+        """`overhead`: the share of that page's time in which its statement was not running."""
+        size = measure_lines(rows.lines)
+        if overhead > MAX_OVERHEAD and 2 * size > self.bytes:
+            self.bytes = min(2 * self.bytes, MAX_PAGE_GROWTH * MAX_PAGE_BYTES)
+        self.rows = max(1, min(self.bytes * len(rows) // size, self.bytes // 32))  # a line is an object of 33 bytes
+
+
 class KeysetScan:
     """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
 
@@ -79,6 +104,7 @@ class KeysetScan:
         self._keep = keep
         self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
         self.single_page = False
+        self._statement_seconds = 0.0
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
         self.columns = relation.columns
@@ -102,13 +128,51 @@ class KeysetScan:
                 records, rejected = self.convert_page(page)
                 yield RowChunk(records, last, rejected)
 
-    async def read_slices(
+    def read_slices(
         self, low: Position, end: Position, max_records: int, max_bytes: int = 0
     ) -> AsyncGenerator[tuple[RowPage, Position], None]:
         """Yield the rows of `read_chunks` as the database has sent them, each time with the position after them.
 
         With `max_bytes`, pages are of about that size, and the database may send them as columns.
         """
+        if max_bytes and self._db.row_encoding and self._relation.unique and not self._relation.keyless:
+            return self._read_text_slices(low, end, max_records, min(max_bytes, MAX_PAGE_BYTES))
+        return self._read_row_slices(low, end, max_records, max_bytes)
+
+    async def _read_text_slices(
+        self, low: Position, end: Position, max_records: int, max_bytes: int
+    ) -> AsyncGenerator[tuple[RowPage, Position], None]:
+        first_rows = max(max_records, PAGE_ROWS) if self.single_page else min(FIRST_TEXT_ROWS, PAGE_ROWS)
+        read = functools.partial(self._read_measured_page, end=end, size=PageSize(first_rows, max_bytes))
+        rest: Sequence[bytes] = ()
+        async with contextlib.aclosing(self._prefetch_pages(read, low)) as pages:
+            async for page in pages:
+                assert isinstance(page.rows, TextRows)
+                parts, rest = split_lines([*rest, *page.rows.lines], max_records, max_bytes)
+                for lines in parts:
+                    yield self._build_text_slice(lines)
+        if rest:
+            yield self._build_text_slice(rest)
+
+    def _build_text_slice(self, lines: Sequence[bytes]) -> tuple[RowPage, Position]:
+        rows = TextRows(lines, self._driver_kinds)
+        return RowPage(rows), self._get_end(rows)
+
+    async def _read_measured_page(self, low: Position, *, end: Position, size: PageSize) -> tuple[RowPage, Position]:
+        started_at = time.perf_counter()
+        where = self._where_between(low, end)
+        suffix = f"ORDER BY {self._keyset.build_order_by()} LIMIT {size.rows}"
+        max_bytes = 2 * max(size.bytes, MAX_PAGE_BYTES)  # later rows may be wider
+        page = await self._run_select(self._select, where, suffix, max_bytes, bulk=True, is_long=low is not None)
+        if not page.truncated and len(page.rows) < size.rows:
+            return page, None
+        assert isinstance(page.rows, TextRows)
+        size.adapt_to_page(page.rows, 1 - self._statement_seconds / (time.perf_counter() - started_at))
+        return page, self._get_end(page.rows)
+
+    async def _read_row_slices(
+        self, low: Position, end: Position, max_records: int, max_bytes: int
+    ) -> AsyncGenerator[tuple[RowPage, Position], None]:
         count = max_records if self._relation.keyless and self._keep is None else max(max_records, PAGE_ROWS)
         async with contextlib.aclosing(self._read_pages(low, end, count, min(max_bytes, MAX_PAGE_BYTES))) as pages:
             async for page in pages:
@@ -153,18 +217,23 @@ class KeysetScan:
             while (page := await fetch(PAGE_ROWS)).rows:
                 yield page
 
-    async def _read_pages(
+    def _read_pages(
         self, low: Position, end: Position, count: int, max_bytes: int = 0
     ) -> AsyncGenerator[RowPage, None]:
-        read = functools.partial(self._read_sized_page, max_bytes=max_bytes) if max_bytes else self._read_page
-        prefetch = asyncio.ensure_future(read(low, end, count))
+        return self._prefetch_pages(functools.partial(self.read_page, end=end, count=count, max_bytes=max_bytes), low)
+
+    async def _prefetch_pages(
+        self, read: Callable[[Position], Awaitable[tuple[RowPage, Position]]], low: Position
+    ) -> AsyncGenerator[RowPage, None]:
+        """Yield the pages after `low`, while the next one is being read."""
+        prefetch = asyncio.ensure_future(read(low))
         try:
             while True:
                 page, following = await prefetch
                 if following is not None and self.single_page:
                     raise SeveralPages
                 if following is not None:
-                    prefetch = asyncio.ensure_future(read(following, end, count))
+                    prefetch = asyncio.ensure_future(read(following))
                 if page.rows:
                     yield page
                 if following is None:
@@ -235,7 +304,9 @@ class KeysetScan:
         async with self.guard_page():
             if is_long and self.is_dense and self._has_index:
                 await self._db.prefer_index_order()
+            started_at = time.perf_counter()
             page = await self._db.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
+            self._statement_seconds = time.perf_counter() - started_at
             return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
 
     def _where_between(self, low: Position, end: Position) -> SqlCondition:
@@ -245,6 +316,11 @@ class KeysetScan:
         if end is not None:
             parts.append(self._keyset.where_up_to(end))
         return join_and(parts)
+
+    @property
+    def has_plain_rows(self) -> bool:
+        """Whether each row that is read is one record, and holds nothing but its fields."""
+        return self._keep is None and len(self._driver_kinds) == len(self.columns)
 
     def convert_page(self, page: RowPage) -> tuple[list[Record], list[Rejected]]:
         """Return the records of the rows that the scan keeps, and the rows that cannot be read."""

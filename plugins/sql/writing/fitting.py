@@ -29,6 +29,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.context import SITE
+from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.evolution import SchemaEvolution, transpose_records
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck
@@ -50,6 +51,11 @@ def build_site_key_error(table: str, key: Sequence[str]) -> Permanent:
         "Give the sink a `key` that suits all sites, and make it the table's primary key; or choose another table",
         code="schema-changed",
     )
+
+
+def decode_batch(batch: Batch) -> Batch:
+    """Return a batch whose records are a list or `Columns`."""
+    return replace(batch, records=batch.records.decode_records()) if isinstance(batch.records, EncodedRows) else batch
 
 
 class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,8 +84,12 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FittedBatch(msgspec.Struct):
-    """The `values` of a batch by field, or its Arrow `table`. `changed`: counts values that are not stored exactly."""
+    """The `values` of a batch by field, or its Arrow `table`. `changed`: counts values that are not stored exactly.
 
+    `passes_through`: it has neither, because its `EncodedRows` can be written as they are.
+    """
+
+    passes_through: bool = False
     values: ColumnValues = {}
     table: "pa.Table | None" = None
     changed: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
@@ -101,10 +111,12 @@ class TableFitter(SinkPart):
     async def fit_batch(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool = False) -> FittedBatch:
         """Change the table to hold a batch, and return its converted values.
 
-        `columnar`: the result may be an Arrow table. `partial`: the records lack some fields, so NOT NULL does not
+        `columnar`: the result may be an Arrow table, or `EncodedRows` may stay as they are.
+        `partial`: the records lack some fields, so NOT NULL does not
         apply. Raises RecordsRefused for the records that do not fit.
         """
-        fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
+        declared = batch.schema
+        fields = [await self.schemas.resolve_field(field) for field in declared.fields]
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table = await self.schemas.track_table(plan.table)
             notices = list[str]()
@@ -119,11 +131,9 @@ class TableFitter(SinkPart):
             batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
             checks = self._build_value_checks(stored, batch.schema)
-            cast = evolution.cast_table(batch) if columnar and not checks else None
-            if cast is not None and self.db.takes_tables:
-                fitted.table = cast
-            else:
-                fitted.values = self._list_plain_values(cast, evolution, batch) or evolution.convert_batch(batch)
+            fitted.passes_through = columnar and not checks and self._can_pass_through(evolution, batch, declared)
+            if not fitted.passes_through:
+                self._convert_values(evolution, decode_batch(batch), fitted, columnar=columnar and not checks)
             columns = await self._list_changes(plan, table, evolution.schema.fields, batch.schema, partial=partial)
             columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
             lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
@@ -139,6 +149,22 @@ class TableFitter(SinkPart):
         if self.schemas.site:
             raise Retryable(f"table {plan.name}: other sites are changing its columns", code="conflict")
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    def _can_pass_through(self, evolution: SchemaEvolution, batch: Batch, declared: Schema) -> bool:
+        """`declared`: the schema as the source has it, with the types that this database lacks."""
+        if not isinstance(batch.records, EncodedRows) or batch.records.encoding != self.db.row_encoding:
+            return False
+        columns = evolution.match_columns(batch.schema)
+        return columns is not None and all(
+            self.db.can_pass_through(field, columns[field.name]) for field in declared.fields
+        )
+
+    def _convert_values(self, evolution: SchemaEvolution, batch: Batch, fitted: FittedBatch, *, columnar: bool) -> None:
+        cast = evolution.cast_table(batch) if columnar else None
+        if cast is not None and self.db.takes_tables:
+            fitted.table = cast
+        else:
+            fitted.values = self._list_plain_values(cast, evolution, batch) or evolution.convert_batch(batch)
 
     async def _restrict_site_fields(
         self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]

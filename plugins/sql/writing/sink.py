@@ -39,7 +39,7 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import SinkContent
+from collect_node.plugin.data import EncodedRows, SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
 from collect_node.plugin.runs import (
     Publication,
@@ -53,7 +53,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import TYPE_WORDS, parse_type
-from plugins.capabilities import CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
+from plugins.capabilities import AcceptsEncodedRows, CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import Database
 from plugins.sql.state_place import locate_state
@@ -150,6 +150,7 @@ class SqlSink(
     HasReferences,
     CommitsAndPublishes,
     CommitsFirstRun,
+    AcceptsEncodedRows,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
@@ -178,6 +179,10 @@ class SqlSink(
             field = Field(field.name, parse_type(options.types[field.name]), field.nullable)
         choose = options.parsed_url.dialect.choose_column
         return choose(field) if choose else None
+
+    @property
+    def accepted_encoding(self) -> str:
+        return "" if self.context.site else self.options.parsed_url.dialect.row_encoding
 
     @property
     def _sweeps_rows(self) -> bool:
@@ -258,13 +263,13 @@ class SqlSink(
         if self._mirror is not None:
             await self._mirror.add_batch(name, batch)
             return
-        size = self._writer.validate_records(batch.records)
+        size = self._writer.validate_batch(batch)
         if batch.schema.fields and not batch.records and (batch.start == batch.end or batch.change):
             await self._writer.create_empty_table(name, batch.schema)
             self._announced = self._status == STAGED
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
         self._count += 0 if batch.removes else len(batch.records)
-        limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns) else 0
+        limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
         self._bulk_count += len(batch.records) if limit else 0
         self._size += size * MAX_BYTES_PER_COMMIT // limit if limit else size
 
@@ -282,7 +287,7 @@ class SqlSink(
 
     async def check_batch(self, batch: Batch) -> None:
         if self._mirror is None:
-            self._writer.validate_records(batch.records)
+            self._writer.validate_batch(batch)
 
     async def flush(self, expected: Position) -> None:
         assert self._mirror is not None

@@ -31,6 +31,7 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.tables import (
     DELETED_AT,
@@ -39,9 +40,9 @@ from collect_node.plugin.tables import (
 )
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
-from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
+from plugins.sql.database import Column, Database, ExtendedLines, ForeignKey, TableSchema, match_keys
 from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
-from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error
+from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error, decode_batch
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
@@ -65,7 +66,7 @@ class PendingRecords(msgspec.Struct):
 
     def add_batch(self, batch: Batch) -> None:
         last = self.batches[-1] if self.batches else None
-        if isinstance(batch.records, Columns):
+        if isinstance(batch.records, Columns | EncodedRows):
             self.batches.append(replace(batch))
         elif last is not None and isinstance(last.records, list) and _is_same_kind(last, batch):
             last.records += batch.records
@@ -78,7 +79,8 @@ def _is_same_kind(first: Batch, second: Batch) -> bool:
 
 
 class TableWrite(msgspec.Struct, frozen=True):
-    """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns.
+    """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns; or `encoded_fields`:
+    the records are `EncodedRows` with these fields.
 
     `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
     values were converted for. `removes`: the rows are deleted even if the sink keeps those that the source deletes.
@@ -92,6 +94,7 @@ class TableWrite(msgspec.Struct, frozen=True):
     table: "pa.Table | None" = None
     columns: Mapping[str, Column] = {}
     removes: bool = False
+    encoded_fields: Sequence[str] = ()
 
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
@@ -149,8 +152,20 @@ class ShardWriter(SinkPart):
         writer._destinations = {name: Destination(name) for name in self._destinations}  # noqa: SLF001 -- our copy
         return writer
 
-    def validate_records(self, records: Sequence[Record]) -> int:
+    def validate_batch(self, batch: Batch) -> int:
         """Return the approximate size of the records. Raises RecordError if no table can hold one."""
+        if isinstance(batch.records, EncodedRows) and self._has_valid_fields(batch.schema):
+            return batch.bytes
+        return self.validate_records(decode_batch(batch).records)
+
+    def _has_valid_fields(self, schema: Schema) -> bool:
+        fields = schema.index_fields()
+        keys = [fields.get(name) for name in self.context.key]
+        keyed = all(field and not field.nullable and field.type.kind not in ("list", "json") for field in keys)
+        return keyed and all(map(is_column_name, fields))
+
+    def validate_records(self, records: Sequence[Record]) -> int:
+        """Do what `validate_batch` does, for a list or `Columns`."""
         if isinstance(records, Columns) and self._has_valid_columns(records.table):
             return int(records.table.nbytes)
         try:
@@ -222,7 +237,8 @@ class ShardWriter(SinkPart):
     async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions.
 
-        `columnar`: `Columns` may be written as they are. Raises RecordsRefused for records that do not fit.
+        `columnar`: `Columns` and `EncodedRows` may be written as they are. Raises RecordsRefused for records that do
+        not fit.
         """
         destination = await self.open_destination(name)
         before = self._changed_values
@@ -326,6 +342,7 @@ class ShardWriter(SinkPart):
         table = self._destinations[name].table
         fitted = await self._fit_batch(name, batch, columnar=columnar)
         names = fitted.table.column_names if fitted.table is not None else [*fitted.values]
+        names = [*batch.schema.index_fields()] if fitted.passes_through else names
         if (
             tracks_keys := bool(self._key)
             and self.on_delete != "keep"
@@ -340,6 +357,10 @@ class ShardWriter(SinkPart):
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
         write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
+        if fitted.passes_through:
+            if fields.keys() == {*names} and not tracks_keys:
+                return [replace(write, encoded_fields=names)]
+            return await self._prepare_rows(name, decode_batch(batch), columnar=True)
         if fitted.table is not None:
             if {*optional} <= {*names} and (rows := self._complete_table(fitted.table, fields)) is not None:
                 return [replace(write, table=rows)]
@@ -368,7 +389,7 @@ class ShardWriter(SinkPart):
         known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
         if known is None:
             self.schemas.assume_missing(name)
-        given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
+        given = list_batch_fields(replace(batch, schema=Schema()))
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
@@ -376,7 +397,7 @@ class ShardWriter(SinkPart):
         constrained = self.context.mode != "append" and not self.context.mixes_streams
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
         key = key if {*key} <= names else ()
-        if key and not self.context.key and not isinstance(records, Columns):
+        if key and not self.context.key and not isinstance(records, Columns | EncodedRows):
             _refuse_null_keys(records, key)
         if constrained and known is not None and (self.schemas.site or not self.starts_over):
             await self._require_same_key(name, known, key)
@@ -594,12 +615,18 @@ class ShardWriter(SinkPart):
         """
         rows = write.table
         count = len(write.records)
-        columns = await self._find_columns(table, [*(write.values if rows is None else rows.column_names), *constants])
+        fields = (write.encoded_fields or write.values) if rows is None else rows.column_names
+        columns = await self._find_columns(table, [*fields, *constants])
         names = [column.name for column in columns.values()]
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
         schema = self.schemas.schema
         on_conflict = self.db.build_changing_upsert_clause(schema, table, updated, self._key) if self._key else ""
+        if write.encoded_fields:
+            assert isinstance(write.records, EncodedRows)
+            lines = ExtendedLines(write.records.rows, [value for field, value in constants.items() if field in columns])
+            await self.db.insert_lines(schema, table, names, lines, on_conflict)
+            return names
         if rows is None:
             values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
             encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}

@@ -1,0 +1,100 @@
+r"""Holds rows in the text format of PostgreSQL's COPY, and decodes them when they are read.
+
+Each row is one line of UTF-8, with a tab between its values. NULL is `\N`. A backslash and the control characters in a
+value are escaped, so rows can be counted, cut and extended without decoding them. Unlike the binary format, the text
+means the same on every server version, and the receiving server checks each value against the type of its column.
+"""
+
+import bisect
+import itertools
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from collect_node.plugin.types import INTEGER_RANGES
+from plugins.sql.database import Row
+
+NULL = "\\N"
+ESCAPES = {"\\\\": "\0", "\\n": "\n", "\\t": "\t", "\\r": "\r", "\\b": "\b", "\\f": "\f", "\\v": "\v", "\0": "\\"}
+"""Replacing these in order decodes a value. NUL stands in for the backslash meanwhile, because no value has one."""
+
+
+class TextRows(Sequence[Row]):
+    """`lines`: one for each row, with its line break. `kinds`: the `Column.driver_kind` of each value.
+
+    The rows have the values that the driver would return for the same statement.
+    """
+
+    def __init__(self, lines: Sequence[bytes], kinds: Sequence[str]) -> None:
+        self.lines = lines
+        self.kinds = kinds
+
+    def __len__(self) -> int:
+        return len(self.lines)
+
+    def __iter__(self) -> Iterator[Row]:
+        if not self.lines:
+            return iter(())
+        columns = zip(*(line[:-1].decode().split("\t") for line in self.lines), strict=True)
+        return zip(*itertools.starmap(_decode_column, zip(columns, self.kinds, strict=True)), strict=True)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return TextRows(self.lines[index], self.kinds)
+        return next(iter(TextRows([self.lines[index]], self.kinds)))
+
+
+def measure_lines(lines: Sequence[bytes]) -> int:
+    """Return the bytes of the lines."""
+    return sum(map(len, lines))
+
+
+def split_lines(
+    lines: Sequence[bytes], max_lines: int, max_bytes: int
+) -> tuple[list[Sequence[bytes]], Sequence[bytes]]:
+    """Cut lines into parts that each end at `max_lines`, or with the line that reaches `max_bytes`.
+
+    Returns these full parts, and the remaining lines.
+    """
+    offsets = [*itertools.accumulate(map(len, lines), initial=0)]
+    parts = []
+    start = 0
+    while (
+        start < (end := min(start + max_lines, bisect.bisect_left(offsets, offsets[start] + max_bytes))) <= len(lines)
+    ):
+        parts.append(lines[start:end])
+        start = end
+    return parts, lines[start:]
+
+
+def escape_text(text: str) -> bytes:
+    """Encode one value."""
+    for escape, character in reversed(ESCAPES.items()):
+        text = text.replace(character, escape)
+    return text.encode()
+
+
+def _decode_column(texts: Sequence[str], kind: str) -> list[Any]:
+    decode = _DECODERS.get(kind, _unescape_text)
+    return [None if text == NULL else decode(text) for text in texts]
+
+
+def _unescape_text(text: str) -> str:
+    if "\\" in text:
+        for escape, character in ESCAPES.items():
+            text = text.replace(escape, character)
+    return text
+
+
+def decode_bytes(text: str) -> bytes:
+    r"""Decode a binary value, which is `\\x` and hexadecimal digits."""
+    return bytes.fromhex(text[3:])
+
+
+_DECODERS: dict[str, Callable[[str], Any]] = {
+    **dict.fromkeys(INTEGER_RANGES, int),
+    "boolean": "t".__eq__,
+    "float32": lambda text: struct.unpack("f", struct.pack("f", float(text)))[0],
+    "float64": float,
+    "binary": decode_bytes,
+}
