@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Dropped, Position
+from collect_node.plugin import Batch, Dropped, Position, Record
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
@@ -121,9 +121,16 @@ class ShardProgress:
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
             if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
-                sample = [] if profile else list_first_records(batch.records, SAMPLE_SIZE)
+                sample = [] if profile else self._sample_records(batch)
                 others = len(batch.records) - len(sample) + len(batch.rejected)
                 self._streams[batch.stream] = update_profile(profile, sample, others)
+
+    def _sample_records(self, batch: Batch) -> Sequence[Record]:
+        """Decoding `EncodedRows` counts the values that it changes. But the sinks get them as they were."""
+        changed = self._plugins.notices.changed
+        sample = list_first_records(batch.records, SAMPLE_SIZE)
+        self._plugins.notices.changed = changed
+        return sample
 
     def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
         """Count the records that the source or a transform has dropped."""

@@ -123,11 +123,10 @@ def _accept_all_rows(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: 
     from plugins.sql import arrow_pages
 
     extremes = arrow_pages.find_extreme_rows(table[row_filter.field])
-    records, _ = rows.convert_page(RowPage([page.rows[index] for index in extremes]))
-    values = [record[row_filter.field] for record in records]
+    values = rows.convert_column([page.rows[index] for index in extremes], row_filter.field)
     if not values or not all(map(row_filter.should_collect_row, values)):
         return False
-    limited = row_filter.filter_records(records).max_cursor
+    limited = row_filter.filter_records([{row_filter.field: value} for value in values]).max_cursor
     batch.max_cursor = values[-1] if limited is None else limited
     return True
 

@@ -338,6 +338,12 @@ class KeysetScan:
         ]
         return self._to_records(valid, page), rejected
 
+    def convert_column(self, rows: Sequence[Row], name: str) -> list[Any]:
+        """Return the values of one field as `convert_page` would, without converting the others."""
+        index = self._names.index(name)
+        convert = self.columns[name].to_json
+        return [row[index] if convert is None or row[index] is None else convert(row[index]) for row in rows]
+
     def _to_records(self, rows: Sequence[Row], page: RowPage) -> list[Record]:
         records: list[Record] = [*map(dict, map(zip, repeat(self._names), rows))]  # a hidden column may follow
         for name, convert in self._converters:

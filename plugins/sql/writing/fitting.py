@@ -111,9 +111,8 @@ class TableFitter(SinkPart):
     async def fit_batch(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool = False) -> FittedBatch:
         """Change the table to hold a batch, and return its converted values.
 
-        `columnar`: the result may be an Arrow table, or `EncodedRows` may stay as they are.
-        `partial`: the records lack some fields, so NOT NULL does not
-        apply. Raises RecordsRefused for the records that do not fit.
+        `columnar`: the result may be an Arrow table, or `EncodedRows` may stay as they are. `partial`: the records
+        lack some fields, so NOT NULL does not apply. Raises RecordsRefused for the records that do not fit.
         """
         declared = batch.schema
         fields = [await self.schemas.resolve_field(field) for field in declared.fields]
