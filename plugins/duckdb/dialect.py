@@ -191,9 +191,9 @@ class Duckdb(Database):
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
 
-    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         """The function `hash` is faster, but its values may change with the version of DuckDB."""
-        row = f"md5_number_lower(row({', '.join(columns)})::VARCHAR)"
+        row = f"md5_number_lower(row({', '.join(column.quoted for column in columns)})::VARCHAR)"
         statement = f"SELECT count(*), sum({row})::VARCHAR FROM {table}"
         [[count, total]] = await self.fetch_rows(statement)
         return f"{count} {total}"

@@ -592,8 +592,8 @@ class Mysql(ServerDatabase):
         )
         return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
 
-    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
-        values = ", ".join(f"COALESCE(CRC32({column}), -1)" for column in columns)
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
+        values = ", ".join(f"COALESCE(CRC32({column.quoted}), -1)" for column in columns)
         row = f"CRC32(CONCAT_WS(',', {values}))"
         [[count, total]] = await self.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
         return f"{count} {total}"

@@ -133,7 +133,7 @@ def _unescape_control_char(escape: bytes) -> bytes:
 
 def encode_lines(rows: ExtendedLines) -> Iterator[CopyPart]:
     """Yield the lines that another server has written, about `COPY_BYTES` at a time."""
-    end = b"".join(b"\t" + escape_text(str(value)) for value in rows.constants) + b"\n"
+    end = "".join(f"\t{escape_text(str(value))}" for value in rows.constants).encode() + b"\n"
     parts, rest = split_lines(rows.lines, len(rows.lines), COPY_BYTES)
     for lines in filter(None, [*parts, rest]):
         yield CopyPart(end.join([*(line[:-1] for line in lines), b""]), {"format": "text"})

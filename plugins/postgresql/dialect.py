@@ -448,9 +448,9 @@ class Postgresql(ServerDatabase):
         if not await self.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
             await super().ensure_state_schema()
 
-    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
-        row = f"hashtext(ROW({', '.join(columns)})::text)"
+        row = postgresql_values.build_row_hash(columns)
         [[count, total]] = await self.fetch_rows(f"SELECT count(*), sum({row}) FROM {table}")
         return f"{count} {total}"
 
@@ -490,7 +490,7 @@ class Postgresql(ServerDatabase):
                 prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
         oids = [attribute.type.oid for attribute in attributes]
-        declarations = await self.fetch_rows(_DECLARATIONS, oids, parse_type_modifiers(messages))
+        declarations = await self._fetch_declarations(oids, parse_type_modifiers(messages))
         if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
             for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
                 self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
@@ -499,11 +499,14 @@ class Postgresql(ServerDatabase):
             for attribute, (declaration,) in zip(attributes, declarations, strict=True)
         ]
 
+    async def _fetch_declarations(self, oids: Sequence[int], modifiers: Sequence[int]) -> Sequence[Row]:
+        return await self.fetch_rows(_DECLARATIONS, oids, f"{{{','.join(map(str, modifiers))}}}")
+
     async def describe_types(self, columns: Sequence[tuple[str, int, int, int]]) -> list[Column]:
         """Describe columns by their name, type, modifier and dimensions. A type that no longer exists is text."""
         known = dict(map(tuple, await self.fetch_rows(_KNOWN_TYPES, [oid for _, oid, _, _ in columns])))
         types = [(oid, modifier) if oid in known else (TEXT_OID, -1) for _, oid, modifier, _ in columns]
-        declarations = await self.fetch_rows(_DECLARATIONS, *map(list, zip(*types, strict=True))) if types else ()
+        declarations = await self._fetch_declarations(*zip(*types, strict=True)) if types else ()
         return [
             _declare_column(Column(name=name), declaration + "[]" * max(0, dimensions - 1))
             for (name, _, _, dimensions), (declaration,) in zip(columns, declarations, strict=True)
@@ -810,7 +813,7 @@ SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = n
 FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name"""
 _INDEXES = f"""
 SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
-       array_agg(indoption[place - 1] & 1 = 1 ORDER BY place),
+       array_agg((indoption[place - 1] & 1)::oid ORDER BY place),
        array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
                   WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
 FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
@@ -819,7 +822,7 @@ WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND
 GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
 _DECLARATIONS = f"""
 WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
-  SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::int4[]) WITH ORDINALITY
+  SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::text::int4[]) WITH ORDINALITY
   UNION ALL
   SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
          CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END, place,
@@ -827,7 +830,8 @@ WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
   FROM resolved JOIN pg_type ON oid = type
   WHERE typtype = 'd' AND (suffix = '' OR typcategory <> 'A') OR typtype <> 'd' AND typinput = 'array_in'::regproc)
 SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
-"""The declarations for some types and modifiers, with each domain replaced by its base type."""
+"""The declarations for some types and modifiers, with each domain replaced by its base type. The driver knows only the
+arrays `oid[]` and `text[]`. Any other would cost each connection a slow query of the catalogue."""
 _KNOWN_TYPES = f"SELECT oid, true FROM pg_type WHERE oid = ANY({PLACEHOLDER}::oid[])"
 _SNAPSHOTS = f"""
 SELECT virtualxid, xact_start < clock_timestamp() - interval '5 s' FROM pg_stat_activity JOIN pg_locks USING (pid)

@@ -2,7 +2,7 @@
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,12 +11,18 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
 from plugins.sql.database import ChangeCounter, Column
+from plugins.sql.declarations import strip_arguments
 from plugins.sql.values import choose_decimal_decoder, encode_float, format_datetime, to_base64
 
 _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*"|[^{},]+', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _CASTS = {"money": "::numeric", "box": "::text"}
 """Money is written in the server's locale, and an array of boxes with semicolons."""
+_HASHED_TYPES = {
+    *("boolean", "smallint", "integer", "bigint", "bytea", "uuid"),
+    *("date", "time without time zone", "timestamp without time zone", "timestamp with time zone"),
+}
+"""Types whose hash function tells all values apart. Others take 1.0 for 1.00, or one day for 24 hours."""
 
 
 def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
@@ -36,6 +42,19 @@ def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
     select = column.quoted if column.select == column.quoted else f"{column.quoted}{cast}::text"
     is_large = own.kind == "text" and (own.length is None or own.length > 1000)
     return replace(column, select=select, to_json=_choose_decoder(own), is_large=is_large)
+
+
+def build_row_hash(columns: Sequence[Column]) -> str:
+    """Build an expression for a 32-bit hash of a row. Writing the row as text would take longer than loading it."""
+    groups: dict[str, list[str]] = {}
+    for column in columns:
+        name = strip_arguments(column.native[1]) if column.native else ""
+        if name in _HASHED_TYPES:
+            groups.setdefault(name, []).append(f"{column.quoted}::{name}")  # it may be a domain
+        else:
+            groups.setdefault("text", []).append(f'{column.quoted}::text COLLATE "C"')
+    hashes = (f"hash_array(ARRAY[{', '.join(values)}])" for values in groups.values())
+    return f"hashint4(hash_array(ARRAY[{', '.join(hashes)}]))"  # else rows could swap values without changing a sum
 
 
 def choose_output_decoder(column: Column, count_changed: ChangeCounter) -> Callable[[str], Any] | None:

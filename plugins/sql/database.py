@@ -565,8 +565,8 @@ class Database(abc.ABC):
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         """Describe a table or view, or return None if it does not exist."""
 
-    async def digest_table(self, table: str, columns: Sequence[str]) -> str:  # noqa: ARG002 -- for others
-        """Return a text that changes with the values of these columns; "" if there is no way. Names are quoted."""
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:  # noqa: ARG002 -- for others
+        """Return a text that changes with the values of these columns; "" if there is no way. `table` is quoted."""
         return ""
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others

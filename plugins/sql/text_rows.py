@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from collect_node.plugin.types import INTEGER_RANGES
+from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES
 from plugins.sql.database import Row
 
 NULL = "\\N"
@@ -67,11 +67,24 @@ def split_lines(
     return parts, lines[start:]
 
 
-def escape_text(text: str) -> bytes:
-    """Encode one value."""
-    for escape, character in reversed(ESCAPES.items()):
+def encode_rows(rows: Sequence[Row], kinds: Sequence[str]) -> TextRows:
+    """Encode rows that the driver has returned. It has read them from a cursor, which COPY cannot do."""
+    columns = itertools.starmap(_encode_column, zip(zip(*rows, strict=True), kinds, strict=True))
+    return TextRows([f"{line}\n".encode() for line in map("\t".join, zip(*columns, strict=True))], kinds)
+
+
+def _encode_column(values: Sequence[Any], kind: str) -> Sequence[str]:
+    if encode := _ENCODERS.get(kind):
+        return [NULL if value is None else encode(value) for value in values]
+    texts = escape_text("\0".join([value or "" for value in values])).split("\0")
+    return [NULL if value is None else text for value, text in zip(values, texts, strict=True)]
+
+
+def escape_text(text: str) -> str:
+    """Encode a text value."""
+    for character, escape in (("\\", "\\\\"), ("\n", "\\n"), ("\t", "\\t"), ("\r", "\\r")):
         text = text.replace(character, escape)
-    return text.encode()
+    return text
 
 
 def _decode_column(texts: Sequence[str], kind: str) -> list[Any]:
@@ -97,4 +110,9 @@ _DECODERS: dict[str, Callable[[str], Any]] = {
     "float32": lambda text: struct.unpack("f", struct.pack("f", float(text)))[0],
     "float64": float,
     "binary": decode_bytes,
+}
+_ENCODERS: dict[str, Callable[[Any], str]] = {
+    **dict.fromkeys((*INTEGER_RANGES, *FLOAT_KINDS), repr),
+    "boolean": "ft".__getitem__,
+    "binary": lambda value: f"\\\\x{value.hex()}",
 }

@@ -270,10 +270,10 @@ class Sqlite(Database):
         rows = await self.fetch_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table' AND rootpage = 0")
         return [table for name, definition in rows if (table := parse_virtual_table(name, definition))]
 
-    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         def digest_rows(db: sqlite3.Connection) -> str:
             checksum = 0
-            cursor = db.execute(f"SELECT {', '.join(columns)} FROM {table} NOT INDEXED")
+            cursor = db.execute(f"SELECT {', '.join(column.quoted for column in columns)} FROM {table} NOT INDEXED")
             with _allow_invalid_text(db):
                 for row in cursor:
                     checksum = zlib.crc32(ascii(row).encode(), checksum)

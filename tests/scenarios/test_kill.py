@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.plugins.databases import ScratchDatabase, postgres
 from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
@@ -26,12 +27,21 @@ from tests.scenarios.mesh import (
     wait_until,
 )
 
+__all__ = ["postgres"]
+
 ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "2"))
 STOP = float(os.environ.get("SCENARIO_STOP", "20"))
+TABLE_ROWS = 36_000
+TABLE = f"""CREATE TABLE events AS SELECT gen_random_uuid() AS id, jsonb_build_object('n', n / 7.0) AS doc,
+    repeat(md5(n::text) || E'\\t', 45) AS note, '[2:2]={{1}}'::int[] AS bounds
+    FROM generate_series(1, {TABLE_ROWS}) n"""
+"""Each of three shards commits twice before its end. The array keeps its bounds only if nothing decodes it."""
 
-pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
+pytestmark = pytest.mark.processes
 
 
+@pytest.mark.shared
+@flights.needs_flights
 @pytest.mark.parametrize("turn", range(ROUNDS))
 async def test_rows_are_exact_with_one_node_killed_and_one_stopped(tmp_path: Path, turn: int) -> None:
     seed = choose_seed(turn)
@@ -42,19 +52,43 @@ async def test_rows_are_exact_with_one_node_killed_and_one_stopped(tmp_path: Pat
         task = (await submit_task(rng.choice(mesh.nodes), flights.make_spec())).id
         share = rng.uniform(0.1, 0.9)
         await _wait_for_share(mesh.nodes[0], task, share)
-        victim = await _pick_victim(mesh, task, rng)
-        stopped, survivor = rng.sample([node for node in mesh.nodes if node is not victim], 2)
-        whole = rng.random() < 0.5
-        print(f"at {share:.0%}: {victim.name} killed, {stopped.name} stopped (with its workers: {whole})")
-        stopped.send_signal(signal.SIGSTOP, workers=whole)
-        await victim.kill()
-        await wait_until(victim.have_workers_ended, "the workers of the killed node end", 20)
-        await asyncio.sleep(STOP)
-        await _wait_until_dead(survivor, [victim, stopped])
-        stopped.send_signal(signal.SIGCONT, workers=whole)
-        for node in (survivor, stopped):
-            assert (await wait_for_end(node, task)).state == "succeeded"
+        print(f"at {share:.0%}:")
+        await _kill_one_and_stop_one(mesh, task, rng, STOP)
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("turn", range(max(1, ROUNDS // 2)))
+async def test_rows_are_exact_with_copy_passed_through(tmp_path: Path, postgres: ScratchDatabase, turn: int) -> None:
+    seed = choose_seed(turn)
+    print(f"SCENARIO_SEED={seed} CHAOS_ROUNDS=1")
+    rng = random.Random(seed)
+    postgres.run(TABLE, "ALTER TABLE events ADD PRIMARY KEY (id)")
+    table = {"plugin": "sql", "url": postgres.url, "table": "events"}
+    sink = {**table, "table": "copy", **rng.choice([{}, {"mode": "upsert", "key": ["id"]}])}
+    async with Mesh(tmp_path) as mesh:
+        spec = {"source": table, "sink": sink, "limits": {"shards": 3, "rate": 6000}}
+        task = (await submit_task(rng.choice(mesh.nodes), spec)).id
+        await wait_for_records(mesh.nodes[0], task, rng.randint(1, TABLE_ROWS // 3))
+        await _kill_one_and_stop_one(mesh, task, rng, 0)
+    digests = "SELECT md5(rows::text) FROM {} rows ORDER BY id"
+    assert postgres.fetch_rows(digests.format("copy")) == postgres.fetch_rows(digests.format("events"))
+
+
+async def _kill_one_and_stop_one(mesh: Mesh, task: str, rng: random.Random, seconds: float) -> None:
+    """Stop the node for at least these seconds, and until it is declared dead. Then the task must succeed."""
+    victim = await _pick_victim(mesh, task, rng)
+    stopped, survivor = rng.sample([node for node in mesh.nodes if node is not victim], 2)
+    whole = rng.random() < 0.5
+    print(f"{victim.name} killed, {stopped.name} stopped (with its workers: {whole})")
+    stopped.send_signal(signal.SIGSTOP, workers=whole)
+    await victim.kill()
+    await wait_until(victim.have_workers_ended, "the workers of the killed node end", 20)
+    await asyncio.sleep(seconds)
+    await _wait_until_dead(survivor, [victim, stopped])
+    stopped.send_signal(signal.SIGCONT, workers=whole)
+    for node in (survivor, stopped):
+        assert (await wait_for_end(node, task)).state == "succeeded"
 
 
 async def _wait_for_share(node: Node, task: str, share: float) -> None:

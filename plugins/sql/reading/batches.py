@@ -20,7 +20,7 @@ from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import prepare_scan
-from plugins.sql.text_rows import TextRows, measure_lines
+from plugins.sql.text_rows import TextRows, encode_rows, measure_lines
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -68,21 +68,23 @@ class BatchReader(msgspec.Struct, frozen=True):
 def _fill_encoded_rows(
     batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None, encoding: str
 ) -> bool:
-    """Give the batch its rows as the database has sent them. Returns False if they need a closer look."""
-    if not (isinstance(page.rows, TextRows) and rows.has_plain_rows):
+    """Give the batch its rows in the text format of the database. Returns False if they need a closer look."""
+    if not rows.has_plain_rows:
         return False
+    kinds = [column.driver_kind for column in rows.columns.values()]
+    text = page.rows if isinstance(page.rows, TextRows) else encode_rows(page.rows, kinds)
     if row_filter is not None:
         if not _is_worth_columns(page, row_filter):
             return False
         from plugins.sql import arrow_pages
 
         index = [*rows.columns].index(row_filter.field)
-        cursors = arrow_pages.TableRows(arrow_pages.parse_text_rows(page.rows, [index]))
+        cursors = arrow_pages.TableRows(arrow_pages.parse_text_rows(text, [index]))
         table = arrow_pages.build_table(cursors, [rows.columns[row_filter.field]])
         if table is None or not _accept_all_rows(batch, rows, page, row_filter, table):
             return False
-    batch.records = EncodedRows(encoding, page.rows.lines, functools.partial(_decode_lines, rows, page.rows.kinds))
-    batch.bytes = measure_lines(page.rows.lines)
+    batch.records = EncodedRows(encoding, text.lines, functools.partial(_decode_lines, rows, kinds))
+    batch.bytes = measure_lines(text.lines)
     return True
 
 

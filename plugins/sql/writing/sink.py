@@ -382,7 +382,7 @@ class SqlSink(
         await self._ownership.refresh_claims()
         written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         table = await db.describe_table(self.options.schema, name)
-        columns = [db.quote_name(column.name) for field, column in index_columns(db, table).items() if field in written]
+        columns = [column for field, column in index_columns(db, table).items() if field in written]
         return await db.digest_table(self._schemas.quote_table(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:

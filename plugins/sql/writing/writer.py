@@ -244,11 +244,7 @@ class ShardWriter(SinkPart):
         before = self._changed_values
         while True:
             self._changed_values = before.copy()
-            writes = [
-                write
-                for batch in pending.batches
-                for write in await self._prepare_batch(name, batch, columnar=columnar)
-            ]
+            writes = await self._prepare_batches(name, pending.batches, columnar=columnar)
             now = await self.schemas.describe_columns(destination.table) if writes else {}
             if all(column.native == now[field].native for write in writes for field, column in write.columns.items()):
                 return writes  # otherwise a later batch has changed the type of a column
@@ -265,6 +261,19 @@ class ShardWriter(SinkPart):
     @property
     def has_changed_values(self) -> bool:
         return bool(self._changed_values)
+
+    async def _prepare_batches(self, name: str, batches: Sequence[Batch], *, columnar: bool) -> list[TableWrite]:
+        """Whether `EncodedRows` pass depends only on their schema, so it is decided once for a series of them."""
+        writes = list[TableWrite]()
+        passed = None
+        for batch in batches:
+            if isinstance(batch.records, EncodedRows) and batch.schema == passed:
+                writes.append(replace(writes[-1], records=batch.records))
+            else:
+                prepared = await self._prepare_batch(name, batch, columnar=columnar)
+                passed = batch.schema if prepared and prepared[-1].encoded_fields else None
+                writes += prepared
+        return writes
 
     async def _prepare_batch(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
         if batch.removes:

@@ -8,16 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cli.copy.conftest import read_result
+from tests.node.cli.copy.conftest import read_error, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
 ROWS = 12_000
-TEXTS = r"""ARRAY['', ' ', E'\\N', E'\\.', E'\\', E'\\\\n', E'a\tb\r\n', E'\b\f\x0b\x01', E'\uFEFF', 'NULL', '"{,}''', 'é😀']"""
+TEXTS = r"""ARRAY['', ' ', E'\\N', E'\\.', E'\\', E'\\\\n', E'a\tb\r\n', E'\b\f\x0b\x01', E'\uFEFF',
+    'NULL', '"{,}''', 'é😀']"""
 TYPES = "CREATE TYPE mood AS ENUM ('ok', 'not\tok'); CREATE TYPE pair AS (a int, b text); CREATE DOMAIN code AS char(4)"
 VALUES = {
     "text": "pick",
     "varchar(20)": "pick",
     "char(12)": "pick",
+    "bpchar": "pick",
+    "name": "pick",
+    '"char"': "chr(65 + n % 26)",
+    "oid": "n * 350000::bigint",
+    "xml": "'a<b/>' || n",
     "code": "'ab'",
     "boolean": "n % 2 = 0",
     "smallint": "random() * 65534 - 32767",
@@ -69,15 +75,19 @@ def set_defaults(url: str, *settings: str) -> None:
     run_psql(url, "; ".join(f"ALTER DATABASE {url.rpartition('/')[2]} SET {setting}" for setting in settings))
 
 
-@pytest.mark.parametrize("sink_types", [TYPES, ""], ids=["same types", "without the user's types"])
-def test_generated_values_arrive_unchanged_whatever_the_settings(postgresql: str, sink_types: str) -> None:
+@pytest.mark.parametrize(
+    ("sink_types", "key"),
+    [(TYPES, "ALTER TABLE t ADD PRIMARY KEY (id)"), ("", "ALTER TABLE t ADD PRIMARY KEY (id)"), (TYPES, "")],
+    ids=["same types", "without the user's types", "without a key"],
+)
+def test_generated_values_arrive_unchanged_whatever_the_settings(postgresql: str, sink_types: str, key: str) -> None:
     columns = ", ".join(
         f"CASE WHEN random() > 0.1 THEN ({value})::{kind} END::{kind} AS {name}"
         for name, (kind, value) in zip(NAMES, VALUES.items(), strict=True)
     )
     picks = f"generate_series(1, {ROWS}) n, LATERAL (SELECT ({TEXTS})[n % 12 + 1] AS pick) picked"
     create = f"CREATE TABLE t AS SELECT pick || n AS id, '[2:2]={{1}}'::int[] AS bounds, {columns} FROM {picks}"
-    source = create_database(postgresql, f"{TYPES}; {create}; ALTER TABLE t ADD PRIMARY KEY (id)")
+    source = create_database(postgresql, f"{TYPES}; {create}; {key}")
     sink = create_database(postgresql, sink_types)
     set_defaults(source, "DateStyle = 'SQL, DMY'", "IntervalStyle = sql_standard", "extra_float_digits = -3")
     set_defaults(source, "TimeZone = 'Asia/Kolkata'", "bytea_output = escape", "client_encoding = latin1")
@@ -139,3 +149,18 @@ def test_incremental_upserts_pass_through(postgresql: str) -> None:
         assert select_rows(sink, "t.*") == select_rows(source, "t.*")
         assert count_passed_rows(sink) == ROWS
         run_psql(source, "UPDATE t SET amount = amount + 5000, note = NULL WHERE id % 3 = 0")
+
+
+def test_each_edit_of_the_copy_is_noticed_before_it_is_replaced(postgresql: str) -> None:
+    columns = "id int PRIMARY KEY, a int, b int, note text, amount numeric, body bytea"
+    source = create_database(postgresql, f"CREATE TABLE t ({columns})")
+    run_psql(source, "INSERT INTO t VALUES (1, 1, 2, NULL, 1.0, 'x'), (2, 3, 4, 'a', 0, 'y')")
+    sink = create_database(postgresql)
+    read_result(source, sink)
+    run_psql(sink, "CREATE SCHEMA saved; CREATE TABLE saved.t AS TABLE t")
+    swap = "body = (SELECT body FROM saved.t AS other WHERE other.id <> t.id)"
+    for edit in ("a = b, b = a", "note = coalesce(note, '')", "amount = amount * 1.0", swap):
+        run_psql(sink, f"UPDATE t SET {edit}")
+        assert "--yes" in read_error(source, sink, code=2)[1], edit
+        run_psql(sink, "DELETE FROM t; INSERT INTO t TABLE saved.t")
+    read_result(source, sink)
