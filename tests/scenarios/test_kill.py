@@ -66,7 +66,9 @@ async def test_rows_are_exact_with_copy_passed_through(tmp_path: Path, postgres:
     postgres.run(TABLE, "ALTER TABLE events ADD PRIMARY KEY (id)")
     table = {"plugin": "sql", "url": postgres.url, "table": "events"}
     sink = {**table, "table": "copy", **rng.choice([{}, {"mode": "upsert", "key": ["id"]}])}
-    async with Mesh(tmp_path) as mesh:
+    mesh = Mesh(tmp_path)
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh:
         spec = {"source": table, "sink": sink, "limits": {"shards": 3, "rate": 6000}}
         task = (await submit_task(rng.choice(mesh.nodes), spec)).id
         await wait_for_records(mesh.nodes[0], task, rng.randint(1, TABLE_ROWS // 3))
