@@ -1,14 +1,28 @@
-"""The capabilities that only built-in sinks have, and the check with which a job insists on a capability.
+"""The capabilities that only built-in plugins have, and the check with which a job insists on a capability.
 
 These classes are no part of the contract in `collect_node.plugin`.
 """
 
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
-from typing import ClassVar, TypeVar, cast
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
-from collect_node.plugin import Checkpoint, FirstRun, Permanent, RunSummary
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    FirstRun,
+    Permanent,
+    Position,
+    RunSummary,
+    ShardPlan,
+    Sink,
+    SinkContext,
+    SinkHistory,
+)
 from collect_node.plugin.capabilities import Capability
+from collect_node.plugin.data import SinkContent
 
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 
@@ -70,6 +84,87 @@ class CommitsFirstRun(Capability):
         """
 
 
+class SmallStream(NamedTuple):
+    """All records of a stream. `shard`: its only shard.
+
+    `changed`: counts inexact values by field and reason. It grows when `EncodedRows` are decoded.
+    """
+
+    shard: ShardPlan
+    batch: Batch
+    changed: dict[tuple[str, str], int]
+
+
+class ReadsSmallStreams(Capability):
+    """A source of many streams describes them together, and reads the small ones whole."""
+
+    @abstractmethod
+    async def describe_ahead(self, names: Sequence[str]) -> None:
+        """Prepare the answers of `describe_stream` for these streams. It leaves all errors to that method."""
+
+    @abstractmethod
+    def read_small_streams(
+        self, contexts: Mapping[str, CollectContext]
+    ) -> AsyncGenerator[dict[str, SmallStream], None]:
+        """Yield groups of streams in full, from the snapshot that `plan` then uses. It may leave out any stream."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SmallRun:
+    """The full run of one stream, which replaces its earlier result.
+
+    Attributes:
+        sink: The sink of the stream. It is not open.
+        context: The only shard, as `Sink.open` would get it.
+        summary: The run, as `Sink.publish` would get it.
+        batch: All records.
+        needs_fingerprint: Whether `build_identity` needs what `compute_fingerprint` would return afterwards.
+        accepts_history: Tells whether the run may be stored in a sink that has this past.
+        build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
+        build_plan: Returns the position for a second shard with the key "plan". Call it after reporting any notices.
+
+    """
+
+    sink: Sink[Any]
+    context: SinkContext
+    summary: RunSummary
+    batch: Batch
+    needs_fingerprint: bool
+    accepts_history: Callable[[SinkHistory], bool]
+    build_identity: Callable[[str], str]
+    build_plan: Callable[[], Position]
+
+
+class InspectedTable(NamedTuple):
+    """The results of `read_content` and, if it was asked for, of `compute_fingerprint`."""
+
+    content: SinkContent
+    fingerprint: str = ""
+
+
+class CommitsSmallRuns(Capability):
+    """The streams of one task share their statements and transactions."""
+
+    @classmethod
+    @abstractmethod
+    async def commit_small_runs(cls, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
+        """Store and publish each run in one atomic step, unless that was done before. Returns the stored plans.
+
+        The other methods must afterwards answer as if these runs had been opened, committed and published. To decline
+        a run, for example because a record is refused, store none of its records and leave it out of the result.
+        """
+
+    @classmethod
+    @abstractmethod
+    async def inspect_sinks(
+        cls, task: str, sinks: Sequence[Sink[Any]], needs_fingerprint: Callable[[SinkContent], bool]
+    ) -> Sequence[InspectedTable | None]:
+        """Describe what each sink holds, without changing it. None: that sink must be asked by itself.
+
+        It must be None for foreign content, and if the sink has unpublished records.
+        """
+
+
 class AcceptsStructs(Capability):
     """A source may skip building a dict for each record."""
 
@@ -89,5 +184,5 @@ class AcceptsEncodedRows(Capability):
 
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
-    RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, AcceptsStructs, AcceptsEncodedRows,
+    RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
 )  # fmt: skip

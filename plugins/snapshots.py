@@ -29,6 +29,7 @@ SnapshotOption = Annotated[
 VERSION_INTERVAL = 2.0
 """Seconds between two comparisons of the data version, while a shard reads without its snapshot."""
 INTERRUPTED = "the snapshot ended when the run was interrupted"
+_MIXED_INSTANTS = "the run did not read one snapshot, so its rows may be from different instants"
 
 
 class SnapshotLost(Exception):
@@ -69,6 +70,14 @@ def assign_snapshot(
         )
         for plan in plans
     ]
+
+
+def explain_other_snapshot(earlier: ShardPlan, now: ShardPlan) -> str:
+    """Return the warning for rows that an earlier plan of the run has copied; "" if they fit those of this plan."""
+    old, new = (msgspec.convert(shard.snapshot, ShardSnapshot | None) for shard in (earlier, now))
+    if old is None or new is None or (old.id and old.id == new.id) or (old.version and old.version == new.version):
+        return ""
+    return f"{_MIXED_INSTANTS}: {INTERRUPTED}"
 
 
 def hash_columns(columns: Sequence[str]) -> str:
@@ -125,7 +134,7 @@ async def read_shard(
 
 def _report_loss(plugin: PluginContext, shard: ShardPlan, reason: str) -> None:
     if plugin.options.snapshot != "require":
-        plugin.warn(f"the run did not read one snapshot, so its rows may be from different instants: {reason}")
+        plugin.warn(f"{_MIXED_INSTANTS}: {reason}")
     elif shard.restarts:
         raise Permanent(f"the run requires one snapshot, but {reason}", code="snapshot-lost")
     else:

@@ -341,6 +341,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     after: the streams that run first, because its records refer to theirs in a sink.
     serial: by default it does not run together with other streams, because each starts a program that calls one API.
     reload: the revision of the task's last reload by key. The cursors and source state of earlier runs do not count.
+    copied: the job that planned has also copied and published the stream, with these totals. None of its shards runs.
     """
 
     name: str
@@ -364,6 +365,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     after: list[str] = []
     serial: bool = False
     reload: BoundedInt = 0
+    copied: Totals | None = None
 
 
 class StreamState(Fact, frozen=True, array_like=True):

@@ -14,6 +14,7 @@ from collect_node.plugin import Permanent, types
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import build_converter, has_python_form
 from plugins.duckdb import types as duckdb_types
+from plugins.duckdb.file import quote_text
 from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -34,6 +35,8 @@ from plugins.sql.database import (
     TableSurvey,
     WriteRules,
     digest_file_versions,
+    fetch_digests,
+    group_rows,
     join_and,
 )
 from plugins.sql.url import ConnectionSettings, Dialect
@@ -157,7 +160,7 @@ class Duckdb(Database):
     async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:  # noqa: ARG002 -- the contract's
         rows = await self.fetch_rows(
             "SELECT schema_name, table_name, estimated_size FROM duckdb_tables() "
-            "WHERE database_name = current_database() AND schema_name <> '_collect' "
+            f"WHERE database_name = current_database() AND schema_name <> '{STATE_SCHEMA}' "
             "AND NOT starts_with(table_name, '_collect_') ORDER BY schema_name <> 'main', 1, 2"
         )
         return TableSurvey(tables={self.qualify_table(schema, name): size for schema, name, size in rows})
@@ -192,26 +195,65 @@ class Duckdb(Database):
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        """The function `hash` is faster, but its values may change with the version of DuckDB."""
-        row = f"md5_number_lower(row({', '.join(column.quoted for column in columns)})::VARCHAR)"
-        statement = f"SELECT count(*), sum({row})::VARCHAR FROM {table}"
-        [[count, total]] = await self.fetch_rows(statement)
+        [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
         return f"{count} {total}"
 
-    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        schema, name = self.locate_table(schema, name)
-        views = f"SELECT 1 FROM duckdb_views() WHERE {_OF_TABLE.replace('table_name', 'view_name')}"
-        if await self.read_table_version(schema, name) is None and not await self.fetch_rows(views, schema, name):
-            return None
-        constraints = await self._read_catalogue(
-            "constraints", "constraint_type, constraint_column_names", schema, name
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        return await fetch_digests(self, schema, {name: _select_digest(columns[name]) for name in columns})
+
+    async def _read_catalogue_rows(
+        self, view: str, columns: str, schema: str | None, names: Sequence[str], *, key: str = "table_name"
+    ) -> dict[str, list[Row]]:
+        """Read the rows of a catalogue view for several tables. Each call of a view costs as much as all its rows."""
+        if not names:
+            return {}
+        places = enumerate(self.locate_table(schema, name) for name in names)
+        given = ", ".join(f"({n}, {quote_text(owner or 'main')}, {quote_text(name)})" for n, (owner, name) in places)
+        statement = (
+            f"SELECT place, {columns} FROM (SELECT *, row_number() OVER () AS number FROM duckdb_{view}()) "
+            f"JOIN (VALUES {given}) AS given(place, given_schema, given_name) "
+            f"ON lower(schema_name) = lower(given_schema) AND lower({key}) = lower(given_name) "
+            "WHERE database_name = current_database() ORDER BY number"
         )
+        rows = group_rows(await self.fetch_rows(statement))
+        return {name: rows[index] for index, name in enumerate(names)}
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+        definitions = await self._read_catalogue_rows("tables", "sql", schema, names)
+        referring = await self._read_catalogue_rows("constraints", "1", schema, names, key="referenced_table")
+        triggers = await self._read_catalogue_rows("triggers", "1", schema, names)
+        return {
+            name
+            for name in names
+            for (definition,) in definitions[name]
+            if not (referring[name] or triggers[name] or _has_words(definition, "DEFAULT|GENERATED ALWAYS|FOREIGN KEY"))
+        }
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        return (await self.describe_tables(schema, [name])).get(name)
+
+    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
+        tables = await self._read_catalogue_rows("tables", "1", schema, names)
+        others = [name for name in names if not tables[name]]
+        views = await self._read_catalogue_rows("views", "1", schema, others, key="view_name")
+        existing = [name for name in names if tables[name] or views[name]]
+        described = "constraint_type, constraint_column_names"
+        constraints = await self._read_catalogue_rows("constraints", described, schema, existing)
+        indexes = await self._read_catalogue_rows("indexes", "sql, is_unique", schema, existing)
+        return {
+            name: await self._build_table_schema(self.quote_table(schema, name), constraints[name], indexes[name])
+            for name in existing
+        }
+
+    async def _build_table_schema(
+        self, table: str, constraints: Sequence[Row], index_rows: Sequence[Row]
+    ) -> TableSchema:
         required = {names[0] for kind, names in constraints if kind == "NOT NULL"}
-        described = await self.describe_columns(self.quote_table(schema, name))
+        described = await self.describe_columns(table)
         columns = {column.name: replace(column, nullable=column.name not in required) for column in described}
         indexed = [(names, True) for kind, names in constraints if kind in ("PRIMARY KEY", "UNIQUE")]
         spellings = {spelling: column.name for column in described for spelling in (column.name, column.quoted)}
-        for sql, unique in await self._read_catalogue("indexes", "sql, is_unique", schema, name):
+        for sql, unique in index_rows:
             if match := _INDEX_COLUMNS.search(sql):
                 indexed.append(([*map(spellings.get, re.findall(rf"\w+|{_NAME}", match[1]))], unique))
         indexes = [
@@ -280,8 +322,7 @@ class Duckdb(Database):
         """Do nothing: a transaction has the file for itself."""
 
     async def _has_clause(self, schema: str | None, name: str, pattern: str) -> bool:
-        definition = re.sub(rf"{_NAME}|'[^']*'", "", await self.read_table_version(schema, name) or "")
-        return re.search(rf"\b({pattern})\b", definition) is not None
+        return _has_words(await self.read_table_version(schema, name) or "", pattern)
 
     async def _is_copyable(self, schema: str | None, name: str) -> bool:
         """Check that `_create_copy` would lose nothing of a table but its indexes."""
@@ -449,6 +490,16 @@ class Duckdb(Database):
         into = self.build_insert_prefix(self.quote_table(schema, table), listed)
         statement = f"{into} SELECT {listed} FROM {source} WHERE true {on_conflict}"
         await self.execute(statement, ArrowParameter(rows.rename_columns(names)))
+
+
+def _has_words(definition: str, pattern: str) -> bool:
+    """Search the definition of a table, without its names and texts."""
+    return re.search(rf"\b({pattern})\b", re.sub(rf"{_NAME}|'[^']*'", "", definition)) is not None
+
+
+def _select_digest(columns: Sequence[Column]) -> str:
+    """The function `hash` is faster, but its values may change with the version of DuckDB."""
+    return f"count(*), sum(md5_number_lower(row({', '.join(column.quoted for column in columns)})::VARCHAR))::VARCHAR"
 
 
 def _build_table(values: Mapping[str, Sequence[Any]], columns: Sequence[Column]) -> "pa.Table":

@@ -671,6 +671,16 @@ class Mysql(ServerDatabase):
             return plain
         return None if declaration in _MARIADB_TYPES and not self._mariadb else declaration
 
+    def is_declared_as(self, column: Column, field: Field) -> bool:
+        """The catalogue adds the collation of the table. That of MariaDB also adds the display width of an integer."""
+        stored = column.declaration
+        wanted = field.native[1] if field.native else ""
+        if " COLLATE " not in wanted:
+            stored = stored.partition(" COLLATE utf8mb4_")[0]
+        if "int(" not in wanted and stored != "tinyint(1)":
+            stored = re.sub(r"^(\w*int)\(\d+\)", r"\1", stored)
+        return (column.name, stored, column.nullable) == (field.name, wanted, field.nullable)
+
     def format_column(self, column: Field) -> str:
         """Say NULL. Some servers otherwise make a timestamp NOT NULL, and store the present time for null."""
         return super().format_column(column) + (" NULL" if column.nullable else "")

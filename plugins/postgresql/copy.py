@@ -150,6 +150,17 @@ def format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:
     return text if len(text) <= COPY_BYTES and PLACEHOLDER not in text else ""
 
 
+def format_few_lines(rows: ExtendedLines) -> str:
+    r"""Do what `format_few_rows` does. An escape string has the escapes of COPY, except for `\N` and `\v`."""
+    if len(rows.lines) > MAX_INSERT_ROWS or rows.constants:
+        return ""
+    text = b"".join(rows.lines)
+    if len(text) > COPY_BYTES or rb"\v" in text:
+        return ""
+    values = text[:-1].decode().replace("'", "''").replace("\t", "',E'").replace("\n", "'),(E'")
+    return f"(E'{values}')".replace(r"E'\N'", "NULL")
+
+
 def _quote_literal(value: Any) -> str:
     if value is None:
         return "NULL"

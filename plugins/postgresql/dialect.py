@@ -53,6 +53,8 @@ from plugins.sql.database import (
     TableSurvey,
     WriteRules,
     build_lock_wait_error,
+    fetch_digests,
+    group_rows,
 )
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
@@ -86,6 +88,9 @@ SWAP_POLLS = 20
 FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
 TEXT_OID = 25
+MAX_RESULT_COLUMNS = 1664
+"""The server's limit."""
+_SEPARATOR = "_collect_end_of_table"
 _OUTPUT_SETTINGS = {
     "TimeZone": "UTC", "DateStyle": "ISO", "IntervalStyle": "iso_8601", "extra_float_digits": "3", "bytea_output": "hex"
 }  # fmt: skip
@@ -163,10 +168,12 @@ class Postgresql(ServerDatabase):
         self._operators: dict[str, str] = {}
         """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
         self._handed_over = False
+        self._queue: list[str] | None = None
+        """The statements that `queue_statements` has not sent yet. None outside of its block."""
+        self._queued_bytes = 0
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
-        digest = hashlib.blake2b(settings.target.encode(), digest_size=7).digest()
-        self._lock_key = int.from_bytes(digest) if settings.target else 0
+        self._lock_key = _hash_target(settings.target) if settings.target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
 
     async def connect(self) -> Self:
@@ -255,8 +262,37 @@ class Postgresql(ServerDatabase):
         return tuple(row) if row[2] else ()
 
     async def execute(self, statement: str, *values: Any) -> None:
+        if self._queue is not None and not values:
+            self._queue.append(statement)
+            self._queued_bytes += len(statement)
+            if self._queued_bytes >= postgresql_copy.COPY_BYTES:
+                await self._send_queue()
+            return
         async with self._ensure_transaction():
             await self._connection.execute(_number_placeholders(statement), *values)
+
+    @contextlib.asynccontextmanager
+    async def queue_statements(self) -> AsyncIterator[None]:
+        """Statements without parameters, and inserts of a few rows, wait for the next statement of another kind."""
+        self._queue = []
+        self._queued_bytes = 0
+        try:
+            yield
+            await self._send_queue()
+        finally:
+            self._queue = None
+
+    async def _send_queue(self) -> None:
+        if self._queue:
+            script = "; ".join(self._queue)
+            self._queue.clear()
+            self._queued_bytes = 0
+            async with self.guard_call():
+                await self._connection.execute(script)
+
+    async def mark_targets(self, targets: Sequence[str]) -> None:
+        keys = ", ".join(str(_hash_target(target)) for target in targets)
+        await self.execute(f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key")
 
     async def execute_script(self, script: str) -> bool:
         """The server runs several statements as one transaction. A single one runs outside of any, as VACUUM must."""
@@ -417,13 +453,16 @@ class Postgresql(ServerDatabase):
     async def measure_tables(self, schema: str | None) -> dict[str, int]:
         """Use the statistics, because `pg_table_size` would wait for locks."""
         statement = (
-            "SELECT t.relname, (t.relpages::int8 + coalesce(toast.relpages, 0)) * current_setting('block_size')::int8 "
-            "FROM pg_class t LEFT JOIN pg_class toast ON toast.oid = t.reltoastrelid "
-            "WHERE t.relkind = 'r' AND t.relpages > 0 "
-            f"AND t.relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace"
+            "SELECT nspname::text, t.relname::text, "
+            "(t.relpages::int8 + coalesce(toast.relpages, 0)) * current_setting('block_size')::int8 "
+            "FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace "
+            "LEFT JOIN pg_class toast ON toast.oid = t.reltoastrelid WHERE t.relkind = 'r' AND t.relpages > 0 "
+            f"AND coalesce({PLACEHOLDER}::text, current_schema()::text) IN (nspname, '{ALL_SCHEMAS}')"
         )
-        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
-        return {name: size for name, size in rows}  # noqa: C416 -- mypy sees no pair in a row
+        rows = await self.fetch_rows(statement, schema)
+        if schema == ALL_SCHEMAS:
+            return {self.qualify_table(owner, name): size for owner, name, size in rows}
+        return {name: size for _, name, size in rows}
 
     async def explain_read_only(self, schema: str | None) -> str:
         statement = (
@@ -449,35 +488,62 @@ class Postgresql(ServerDatabase):
             await super().ensure_state_schema()
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
-        row = postgresql_values.build_row_hash(columns)
-        [[count, total]] = await self.fetch_rows(f"SELECT count(*), sum({row}) FROM {table}")
+        [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
         return f"{count} {total}"
 
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        """The server takes tables without statistics for large, and would compile a query on many for seconds."""
+        if not columns:
+            return {}
+        async with self.combine_statements():
+            await self.execute("SET LOCAL jit = off")
+            return await fetch_digests(self, schema, {name: _select_digest(columns[name]) for name in columns})
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        source = self.quote_table(schema, name)
-        [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)
-        if oid is None:
-            return None
-        described = await self.describe_columns(source)  # first, because its lock keeps others from adding a column
-        modifiers = await self.fetch_rows(
-            f"SELECT attname, atttypmod, attnotnull, attndims FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::oid",
-            oid,
-        )
-        known = {column: details for column, *details in modifiers}
-        columns = [_add_catalog_details(column, *known[column.name]) for column in described]
-        indexes = []
-        for names, unique, primary, downwards, collations in await self.fetch_rows(_INDEXES, oid):
-            descending = tuple(itertools.compress(names, downwards))
-            collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
-            not_null = all(known[part][1] for part in names)
-            indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
-        return TableSchema(
-            columns={column.name: column for column in columns},
-            key=next((index.columns for primary, index in indexes if primary), ()),
-            indexes=[index for _, index in indexes],
-            inherited=bool(await self.fetch_rows(_CHILD_TABLES, oid)),
-        )
+        return (await self.describe_tables(schema, [name])).get(name)
+
+    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
+        if not names:
+            return {}
+        async with self.combine_statements():
+            sources = [self.quote_table(schema, name) for name in names]
+            existing = [
+                (names[place - 1], oid, width) for place, oid, width in await self.fetch_rows(_RELATIONS, sources)
+            ]
+            if not existing:
+                return {}
+            # The columns come first, because the locks of that statement keep others from adding one.
+            described = await self._describe_all_columns(
+                [(self.quote_table(schema, n), width) for n, _, width in existing]
+            )
+            oids = [oid for _, oid, _ in existing]
+            details = group_rows(await self.fetch_rows(_COLUMN_DETAILS, oids))
+            indexes = group_rows(await self.fetch_rows(_INDEXES, oids))
+            parents = {oid for (oid,) in await self.fetch_rows(_PARENT_TABLES, oids)}
+        return {
+            name: _build_table_schema(columns, details[oid], indexes[oid], inherited=oid in parents)
+            for (name, oid, _), columns in zip(existing, described, strict=True)
+        }
+
+    async def _describe_all_columns(self, tables: Sequence[tuple[str, int]]) -> list[Sequence[Column]]:
+        """Describe the columns of many tables with one statement. `tables`: their quoted names and column counts."""
+        if len(tables) == 1:
+            return [await self.describe_columns(tables[0][0])]
+        if sum(width + 1 for _, width in tables) > MAX_RESULT_COLUMNS:
+            half = len(tables) // 2
+            return await self._describe_all_columns(tables[:half]) + await self._describe_all_columns(tables[half:])
+        parts = (f'{table} AS t{n}, (SELECT 1 AS "{_SEPARATOR}") AS s{n}' for n, (table, _) in enumerate(tables))
+        described: list[list[Column]] = [[]]
+        for column in await self.describe_columns(", ".join(parts)):
+            if column.name == _SEPARATOR:
+                described.append([])
+            else:
+                described[-1].append(column)
+        return [*described[:-1]]
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+        sources = [self.quote_table(schema, name) for name in names]
+        return {names[place - 1] for (place,) in await self.fetch_rows(_PLAIN_TABLES, sources)} if names else set()
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         [[version]] = await self.fetch_rows(_TABLE_VERSION, self.quote_table(schema, name))
@@ -670,7 +736,7 @@ class Postgresql(ServerDatabase):
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
-        if on_conflict and (rows := postgresql_copy.format_few_rows(columns)):
+        if (on_conflict or self._queue is not None) and (rows := postgresql_copy.format_few_rows(columns)):
             into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(columns))
             await self.execute(f"{into} VALUES {rows} {on_conflict}")
         else:
@@ -691,7 +757,11 @@ class Postgresql(ServerDatabase):
     async def insert_lines(
         self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
     ) -> None:
-        await self._copy_rows(schema, table, names, postgresql_copy.encode_lines(rows), on_conflict)
+        if self._queue is not None and (values := postgresql_copy.format_few_lines(rows)):
+            into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(names))
+            await self.execute(f"{into} VALUES {values} {on_conflict}")
+        else:
+            await self._copy_rows(schema, table, names, postgresql_copy.encode_lines(rows), on_conflict)
 
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
@@ -779,6 +849,7 @@ class Postgresql(ServerDatabase):
 
         Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
         """
+        await self._send_queue()
         async with self.combine_statements(), self.guard_call():
             yield
 
@@ -812,14 +883,14 @@ SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = n
                  WHERE nspname = '{STATE_SCHEMA}'), has_database_privilege(current_database(), 'CREATE'))
 FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name"""
 _INDEXES = f"""
-SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
+SELECT indrelid::int8, array_agg(attname::text ORDER BY place), indisunique, indisprimary,
        array_agg((indoption[place - 1] & 1)::oid ORDER BY place),
        array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
                   WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
 FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
-WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+WHERE indrelid = ANY({PLACEHOLDER}::oid[]) AND indisvalid AND indpred IS NULL AND indexprs IS NULL
   AND attrelid = indrelid AND attnum = number
-GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
+GROUP BY indrelid, indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
 _DECLARATIONS = f"""
 WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
   SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::text::int4[]) WITH ORDINALITY
@@ -876,9 +947,21 @@ _TABLE_VERSION = f"""
 SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
                   ORDER BY attnum)
 FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
-_CHILD_TABLES = f"""
-SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid
-WHERE inhparent = {PLACEHOLDER}::int8::oid AND NOT relispartition"""
+_RELATIONS = f"""
+SELECT place, oid::int8, relnatts FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
+JOIN pg_class ON oid = to_regclass(name)"""
+_PLAIN_TABLES = f"""
+SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
+JOIN pg_class ON oid = to_regclass(name)
+WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR relispartition OR relrowsecurity)
+  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))"""
+"""A foreign key gives triggers to both of its tables. A default may come from a sequence."""
+_COLUMN_DETAILS = f"""
+SELECT attrelid::int8, attname, atttypmod, attnotnull, attndims FROM pg_attribute
+WHERE attrelid = ANY({PLACEHOLDER}::oid[]) AND attnum > 0"""
+_PARENT_TABLES = f"""
+SELECT inhparent::int8 FROM pg_inherits JOIN pg_class ON oid = inhrelid
+WHERE inhparent = ANY({PLACEHOLDER}::oid[]) AND NOT relispartition"""
 _OPERATORS = f"""
 SELECT typnamespace.nspname, typname, oprnamespace.nspname
 FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft
@@ -951,6 +1034,35 @@ def _number_placeholders(statement: str) -> str:
     """Replace the placeholders of a statement by `$1`, `$2`…"""
     first, *rest = statement.split(PLACEHOLDER)
     return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
+
+
+def _hash_target(target: str) -> int:
+    return int.from_bytes(hashlib.blake2b(target.encode(), digest_size=7).digest())
+
+
+def _select_digest(columns: Sequence[Column]) -> str:
+    """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
+    return f"count(*), sum({postgresql_values.build_row_hash(columns)})"
+
+
+def _build_table_schema(
+    described: Sequence[Column], details: Sequence[Row], index_rows: Sequence[Row], *, inherited: bool
+) -> TableSchema:
+    """`details`, `index_rows`: the rows of `_COLUMN_DETAILS` and `_INDEXES` for the table, without its id."""
+    known = {column: values for column, *values in details}
+    columns = [_add_catalog_details(column, *known[column.name]) for column in described]
+    indexes = []
+    for names, unique, primary, downwards, collations in index_rows:
+        descending = tuple(itertools.compress(names, downwards))
+        collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
+        not_null = all(known[part][1] for part in names)
+        indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
+    return TableSchema(
+        columns={column.name: column for column in columns},
+        key=next((index.columns for primary, index in indexes if primary), ()),
+        indexes=[index for _, index in indexes],
+        inherited=inherited,
+    )
 
 
 def _declare_column(column: Column, declaration: str) -> Column:

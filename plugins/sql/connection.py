@@ -149,6 +149,11 @@ def list_database_files(options: SqlOptions) -> tuple[str, ...]:
     return tuple(filter(None, [options.parsed_url.path]))
 
 
+def name_target(schema: str | None, table: str) -> str:
+    """Return the `ConnectionSettings.target` of a sink."""
+    return f"{schema or ''}.{table}"
+
+
 async def connect_database(
     context: PluginContext,
     *,

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import hashlib
 import re
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
@@ -28,6 +29,8 @@ PLACEHOLDER = "\0"
 
 MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
+MAX_GROUP_TABLES = 50
+"""Tables of one transaction. Each needs about six locks, of which PostgreSQL has 6,400 for all sessions by default."""
 TIME_KINDS = ("date", "datetime", "timestamp")
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
@@ -422,13 +425,24 @@ class Database(abc.ABC):
     async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:  # noqa: ARG002 -- for others
         """Return what is equal for one table at all addresses of a running server, and differs for its clones.
 
-        An empty `name` identifies the schema. The result is empty if it is not known.
+        An empty `name` identifies the schema. Only the last value depends on the arguments. The result is empty if it
+        is not known.
         """
         return ()
 
     @abc.abstractmethod
     async def execute(self, statement: str, *values: Any) -> None:
         """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""
+
+    def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
+
+        A later call or the end of the block may then raise an error. So the block must not continue after one.
+        """
+        return contextlib.nullcontext()
+
+    async def mark_targets(self, targets: Sequence[str]) -> None:  # noqa: B027 -- few databases need it
+        """Note that this transaction also writes these targets; see `ConnectionSettings.target`."""
 
     async def execute_script(self, script: str) -> bool:
         """Execute a user's statements as they are. Returns False if they leave a transaction open."""
@@ -565,6 +579,29 @@ class Database(abc.ABC):
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         """Describe a table or view, or return None if it does not exist."""
 
+    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
+        """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
+        return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+        """Find the ordinary tables in which a transaction can replace all rows without any effect on other data.
+
+        They have no foreign key in either direction, no trigger that changes rows, and no generated column.
+        """
+        plain = set()
+        for name in {*names} & {*await self.list_tables(schema)} if names else ():
+            rules = await self.read_write_rules(schema, name)
+            keys = [await self.read_foreign_keys(schema, name, incoming=incoming) for incoming in (True, False)]
+            if not (
+                rules.has_triggers or rules.generated or any(keys) or await self.explain_missing_rollback(schema, name)
+            ):
+                plain.add(name)
+        return plain
+
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        """Call `digest_table` for several tables. `columns`: by the name of their table."""
+        return {name: await self.digest_table(self.quote_table(schema, name), columns[name]) for name in columns}
+
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:  # noqa: ARG002 -- for others
         """Return a text that changes with the values of these columns; "" if there is no way. `table` is quoted."""
         return ""
@@ -683,6 +720,10 @@ class Database(abc.ABC):
     def restrict_declaration(self, declaration: str) -> str | None:
         """Return the part of a site's declaration that may be used for a column of all sites. None: no part."""
         return declaration
+
+    def is_declared_as(self, column: Column, field: Field) -> bool:
+        """Check whether a column of the catalogue is what `format_column` creates for a field."""
+        return (column.name, column.native, column.nullable) == (field.name, field.native, field.nullable)
 
     def format_column(self, column: Field) -> str:
         """Return the definition of a column from `choose_column` or from the catalogue."""
@@ -847,6 +888,22 @@ class Database(abc.ABC):
         if not keep:
             await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
         await self.execute(f"RELEASE SAVEPOINT {name}")
+
+
+def group_rows(rows: Iterable[Row]) -> Mapping[Any, list[Row]]:
+    """Group rows by their first value, which is removed. Any other key gives an empty list."""
+    groups = defaultdict[Any, list[Row]](list)
+    for key, *values in rows:
+        groups[key].append(tuple(values))
+    return groups
+
+
+async def fetch_digests(db: Database, schema: str | None, selections: Mapping[str, str]) -> dict[str, str]:
+    """Fetch the digests of tables in one statement. `selections`: by table, the SQL for its row count and its sum."""
+    names = [*selections]
+    parts = (f"SELECT {n}, {selections[name]} FROM {db.quote_table(schema, name)}" for n, name in enumerate(names))  # noqa: S608 -- quoted
+    rows = await db.fetch_rows(" UNION ALL ".join(parts)) if names else ()
+    return {names[index]: f"{count} {total}" for index, count, total in rows}
 
 
 def build_lock_wait_error(message: str) -> Retryable:

@@ -36,6 +36,19 @@ def _find_file_schema(schema: str | None, name: str) -> str:
     return split_name(name, "main")[0] if schema == ALL_SCHEMAS else schema or "main"
 
 
+async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
+    """Check whether it is certain that no table of the sink is one of the source. See `is_same_table`."""
+    source_url = source.options.parsed_url
+    sink_url = sink.options.parsed_url
+    if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
+        return False  # `is_same_table` needs no statement
+    read, written = [await _identify_table(context, context.options.schema, "") for context in (source, sink)]
+    if not (read and written):
+        return False
+    names_schemas = {source.options.schema, sink.options.schema}.isdisjoint({None, ALL_SCHEMAS})
+    return read != written if names_schemas else read[:-1] != written[:-1]
+
+
 async def _identify_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
     db = await connect_database(context)
     try:

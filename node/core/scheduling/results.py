@@ -283,6 +283,11 @@ class ResultRecorder:
             run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings, report.counts.names
         )
         self.scheduler.queue_plan(task, run.name, plan)
+        for stream in report.stream_plans:
+            if stream.copied is not None:
+                self.counters.add_progress(task.tenant, Totals(), stream.copied)
+        if not report.published:
+            run.streams = streams.merge_profiles(run.streams, report.streams)
         if report.since is not None:
             run.since = (report.since.value, report.since.inclusive)
             run.facts_dirty = True

@@ -180,6 +180,7 @@ class Steward:
             else:
                 run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
             run.advance_phase()
+            self.scheduler.unrecorded[task.id] = task
             self.results.finish_published_plan(task, run)
             self._advance_task(task)
 

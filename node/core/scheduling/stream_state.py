@@ -47,7 +47,8 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
         return
     sink_run = fact.origin or name
     filled = {split_shard_key(key)[0] for key, ended in run.ended.items() if ended.totals.written}
-    for stream in plan.streams:
+    for planned in plan.streams:
+        stream = replace(planned, copied=None)  # later plans are made from this one
         ended = run.ended.get(make_publish_key(stream.name))
         state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
         if ended.state == "succeeded" if ended else fact.published and not stream.name:

@@ -72,7 +72,7 @@ class RunStreams:
         return functools.reduce(Totals.add, (shard.totals for shard in self._readers[stream]), Totals())
 
     def advance_streams(self, ended: LiveShard | None) -> list[LiveShard]:
-        """Release the streams that can be published now. Returns the publishing shards that have ended without a job.
+        """Release the streams that can be published now. Returns the shards that have ended without a job.
 
         Args:
             ended: The shard that has just ended. None: look at all streams.
@@ -105,10 +105,15 @@ class RunStreams:
         return (shard for shard in self._ready if split_shard_key(shard.key)[0] in awaited)
 
     def _finish_reading(self, name: str) -> Iterator[LiveShard]:
-        """Queue the stream for publishing if its shards have ended. Yields its publishing shard if that cannot run."""
+        """Queue the stream for publishing if its shards have ended. Yields the shards that end without a job."""
         readers = self._readers[name]
         publish = self._shards[make_publish_key(name)]
         plan = self.plans[name]
+        if plan.copied is not None:
+            readers[0].totals = plan.copied
+            yield from [
+                _close_shard(shard, "succeeded", "") for shard in (*readers, publish) if shard.state in OPEN_STATES
+            ]
         if any(shard.state in OPEN_STATES for shard in readers):
             return
         del self._reading[name]

@@ -183,6 +183,13 @@ class PluginHost:
         return replace(self, network=network, http=web.get_session)
 
 
+@dataclass
+class _SinkFacts:
+    """What the streams of a job find out once about their only sink. None: it has not been asked."""
+
+    is_other_place: bool | None = None
+
+
 class JobPlugins:
     """The plugins of one job. `secret_values`: the secrets in their options, to be masked in texts."""
 
@@ -192,6 +199,7 @@ class JobPlugins:
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
         self._first_connections: dict[str, connections.Connection] = {}
+        self._sink_facts = _SinkFacts()
         self._first_secrets: dict[str, str] = {}
         self.spec = self._task_spec = decode_job_spec(job.spec)
         self._binder: NameBinder | None = None
@@ -225,6 +233,7 @@ class JobPlugins:
         plugins._first_secrets = self._first_secrets
         if plugins.key.task == self.key.task:  # a comparison derives the plugins of another task
             plugins._binder = self.binder
+            plugins._sink_facts = self._sink_facts
         return plugins
 
     @property
@@ -336,12 +345,16 @@ class JobPlugins:
     async def _reaches_source_table(self, source: dict[str, Any], sink: dict[str, Any]) -> bool:
         """Ask the databases, because one server or file can have several addresses."""
         from plugins.sql.connection import SqlOptions
-        from plugins.sql.identity import is_same_table
+        from plugins.sql.identity import is_other_place, is_same_table
 
+        if self._sink_facts.is_other_place:
+            return False
         for schema, read, written in list_namesakes(source, sink):
             _, source_context = self.prepare_source()
             _, sink_context = self._prepare_sink_table(sink)
             is_sql = isinstance(source_context.options, SqlOptions)
+            if is_sql and self.stream_name and len(self.spec.sink) == 1 and self._sink_facts.is_other_place is None:
+                self._sink_facts.is_other_place = await is_other_place(source_context, sink_context)
             if is_sql and await is_same_table(source_context, sink_context, (read, written), schema):
                 return True
         return False

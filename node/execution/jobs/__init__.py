@@ -13,6 +13,7 @@
     probe              tests a connection
     repair_risk        decides whether a repair could destroy data
     planning           plans a run: its streams and their shards
+    small_streams      copies the small tables of a run while it is planned
 
 Within `node.execution`, it may import `host` and `pipeline`.
 """

@@ -13,9 +13,11 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
+from node.execution.jobs.small_streams import MIN_STREAMS, find_group_sink
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
+    get_fingerprint,
     has_added_rows,
     is_copy_edited,
     keeps_deleted_rows,
@@ -105,15 +107,39 @@ class TaskInspector:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
         finally:
             await source.shutdown()
-        inspected = [
-            InspectedStream(
-                name=stream.stream_name,
-                sinks=[await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))],
-                records=sizes.get(stream.stream_name),
-            )
-            for stream in streams
-        ]
+        known = await self._inspect_together(streams)
+        inspected = []
+        for stream in streams:
+            name = stream.stream_name
+            sinks = known.get(name) or [
+                await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))
+            ]
+            inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
         return Inspection(inspected, [*warnings, *self._plugins.notices.warnings])
+
+    async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
+        """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
+        sink_class = find_group_sink(self._plugins)
+        if sink_class is None or len(streams) < MIN_STREAMS:
+            return {}
+        self.step = f"sink {self._plugins.spec.sink[0]['plugin']}"
+        async with contextlib.AsyncExitStack() as stack:
+            sinks = []
+            for stream in streams:
+                sinks.append(await stream.create_sink(0))
+                stack.push_async_callback(sinks[-1].shutdown)
+            tables = await sink_class.inspect_sinks(
+                self._plugins.job.key.task, sinks, lambda content: bool(self._get_fingerprint(content))
+            )
+        inspected = {}
+        for stream, table in zip(streams, tables, strict=True):
+            if table is not None:
+                is_edited = table.fingerprint not in ("", self._get_fingerprint(table.content))
+                inspected[stream.stream_name] = [_describe_sink(stream, 0, table.content, is_edited=is_edited)]
+        return inspected
+
+    def _get_fingerprint(self, content: SinkContent) -> str:
+        return get_fingerprint(content, decode_identity(content.history.identity)) if self._call.compare else ""
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
         if self._plugins.captures_changes:
@@ -180,16 +206,20 @@ class TaskInspector:
                 await sink.take_over(task)
             if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
-        modes = plugins.get_sink_traits(index).modes
-        return InspectedSink(
-            table=table,
-            content=content,
-            identity=identity,
-            can_replace="replace" in modes,
-            can_upsert="upsert" in modes,
-            keeps_rows=keeps_deleted_rows(plugins, index),
-            is_edited=is_edited,
-        )
+        return _describe_sink(plugins, index, content, is_edited=is_edited)
+
+
+def _describe_sink(plugins: JobPlugins, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
+    modes = plugins.get_sink_traits(index).modes
+    return InspectedSink(
+        table=plugins.spec.sink[index],
+        content=content,
+        identity=decode_identity(content.history.identity),
+        can_replace="replace" in modes,
+        can_upsert="upsert" in modes,
+        keeps_rows=keeps_deleted_rows(plugins, index),
+        is_edited=is_edited,
+    )
 
 
 def _narrow_to_table(shared: InspectedSink, name: str) -> InspectedStream:

@@ -284,6 +284,7 @@ class JobRun:
             "notes": plan.notes,
             "schema": plan.schema,
             "stream_plans": plan.streams,
+            "streams": planner.profiles,
             **planner.published,
             "counts": msgspec.structs.replace(counts, warnings=warnings, names=self.plugins.binder.found or None),
         }

@@ -36,15 +36,16 @@ from node.core.protocol.streams import narrow_job
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
 from node.execution.pipeline.rewinds import check_rewind
 from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences
+from plugins.capabilities import HasReferences, ReadsSmallStreams
 from plugins.option_decoding import find_nearest_name
-from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key
+from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
 MAX_SHARDS = 120_000
 MAX_PLAN_BYTES = 24 << 20
@@ -81,6 +82,8 @@ class RunPlanner:
         """The temporary errors of the streams since the last one that was planned."""
         self.published: dict[str, Any] = {}
         """More fields for the report, if the run was small enough to be published at once."""
+        self.profiles: dict[str, StreamProfile] = {}
+        """Those of the streams that this job has copied."""
         self._warnings: list[str] = []
         self._hints = {**plugins.job.hints, "full_streams": 1}
         self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
@@ -120,16 +123,37 @@ class RunPlanner:
             **self._hints,
             "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
         }
+        copied = await self._copy_small_streams(source, [stream for stream in chosen if not stream.status])
         shards = list[ShardPlan]()
         planned = list[StreamPlan]()
         for stream in chosen:
-            plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
+            if stream.status:
+                plan = FixedPlan((), streams=(stream,))
+            else:
+                plan = copied.get(stream.name) or await self._plan_stream(source, stream)
             planned += plan.streams
             shards += [replace(shard, key=make_shard_key(stream.name, shard.key)) for shard in plan.shards]
         shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
         if self._temporary and not shards:
             raise self._temporary[0]
         return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
+
+    async def _copy_small_streams(self, source: Source, chosen: Sequence[StreamPlan]) -> Mapping[str, FixedPlan]:
+        """Copy the streams that need no shards, and return their plans. Raises PlanInterrupted."""
+        copier = SmallStreamCopier(self._plugins, self._hints)
+        if copier.is_possible(source):
+            narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen if stream.mode == "full"]
+            await self._control.wait_interruptibly(lambda: copier.copy_streams(source, narrowed))
+            if self._control.stop_reason is not None:
+                raise PlanInterrupted
+        self.profiles = copier.profiles
+        return copier.plans
+
+    async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
+        if isinstance(source, ReadsSmallStreams) and len(names) >= MIN_STREAMS:
+            with contextlib.suppress(Exception):  # each stream meets it again
+                spec = self._plugins.spec
+                await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 
     async def choose_streams(self, source: Source) -> list[StreamPlan]:
         """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
@@ -139,6 +163,7 @@ class RunPlanner:
         unmatched = find_unmatched_patterns(self._plugins, names)
         await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
+        await self._describe_ahead(source, names)
         for name in names:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
@@ -233,7 +258,9 @@ class RunPlanner:
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
                     self.step = f"sink {plugins.spec.sink[index]['plugin']}"
-                    return await agree_on_plan(plugins, index, sink, plan)
+                    agreed = await agree_on_plan(plugins, index, sink, plan)
+                    check_copied_stream(self._plugins, agreed, plan.shards)
+                    return agreed
         return plan
 
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:

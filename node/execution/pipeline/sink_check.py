@@ -295,10 +295,24 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
     if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or keeps_deleted_rows(plugins, index):
         return
     if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(plugins, sink, "")):
-        identity = build_identity(plugins, index, job.past)
-        published = (job.generation, job.sink_run)
-        identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
-        await sink.write_identity(job.key.task, encode_identity(identity))
+        await sink.write_identity(job.key.task, encode_published_identity(plugins, index, fingerprint))
+
+
+def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str) -> str:
+    """Return the identity that a sink has after the job's run is published. `fingerprint`: "" if there is none."""
+    job = plugins.job
+    assert job.past is not None
+    published = (job.generation, job.sink_run) if fingerprint else None
+    identity = build_identity(plugins, index, job.past)
+    return encode_identity(msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published))
+
+
+def accepts_history(plugins: JobPlugins, history: SinkHistory) -> bool:
+    """Decide what `verify_sink` would, for a full run of which the sink has no trace."""
+    job = plugins.job
+    assert job.past is not None
+    facts = SinkFacts(history=history, identity=decode_identity(history.identity))
+    return find_sink_conflict(job, plugins.spec, job.past, facts) is None
 
 
 async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool:
@@ -310,10 +324,14 @@ async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool
 
 async def is_copy_edited(plugins: JobPlugins, sink: Sink, content: SinkContent, identity: TaskIdentity | None) -> bool:
     """Check whether the rows differ from the fingerprint that `store_fingerprint` has stored. False without one."""
+    stored = get_fingerprint(content, identity)
+    return bool(stored) and await read_fingerprint(plugins, sink, stored) not in ("", stored)
+
+
+def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
+    """Return the stored fingerprint of the rows that the sink has published last; "" if there is none."""
     published = (content.history.generation, content.history.run)
-    if identity is None or identity.fingerprinted != published or not content.has_records:
-        return False
-    return await read_fingerprint(plugins, sink, identity.fingerprint) not in ("", identity.fingerprint)
+    return identity.fingerprint if identity and identity.fingerprinted == published and content.has_records else ""
 
 
 async def read_fingerprint(plugins: JobPlugins, sink: Sink, previous: str) -> str:

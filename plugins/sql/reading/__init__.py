@@ -14,6 +14,7 @@
     horizon          keeps the cursor below the values that open transactions may still commit
     snapshot         takes and holds the snapshot of a full run
     batches          turns pages into batches
+    small_tables     reads many small tables whole, while their run is planned
 
 May import `plugins.sql`, but not `plugins.sql.writing` or a dialect.
 """

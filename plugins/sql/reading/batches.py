@@ -16,6 +16,7 @@ from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.exact_json import to_json
 from plugins.sql.database import Database, RowPage
 from plugins.sql.reading import scan
+from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
@@ -63,6 +64,22 @@ class BatchReader(msgspec.Struct, frozen=True):
                 position = last
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             yield Batch(self.stream, [], None, None, schema=self.schema)
+
+    async def read_small_table(self, context: CollectContext) -> Batch | None:
+        """Read all rows as one batch. None: one is invalid, or they are many; see `KeysetScan.read_all_rows`."""
+        create_scan = SnapshotScan if self.relation.keyless else KeysetScan
+        rows = create_scan(self.db, self.relation, self.relation.order)
+        rows.guard_page = self.guard_page or rows.guard_page
+        if (page := await rows.read_all_rows()) is None:
+            return None
+        batch = Batch(self.stream, [], None, "end" if page.rows else None, schema=self.schema)
+        encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
+        if page.rows and encoding and _fill_encoded_rows(batch, rows, page, None, encoding):
+            return batch
+        records, rejected = rows.convert_page(page)
+        batch.records = records
+        batch.bytes = estimate_bytes(records)
+        return None if rejected else batch
 
 
 def _fill_encoded_rows(

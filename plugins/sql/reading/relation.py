@@ -118,6 +118,14 @@ async def describe_table(
     if described is None:
         hint = _suggest_name(name, await db.list_tables(schema))
         raise Permanent(f"{db.label}: has no table {name!r}; {hint}", code="source-missing")
+    return build_relation(db, (schema, name), described, key, children=children)
+
+
+def build_relation(
+    db: Database, table: TableName, described: TableSchema, key: Sequence[str], *, children: bool
+) -> Relation:
+    """Do what `describe_table` does, for a table that the database has described already."""
+    schema, name = table
     identifying = [
         index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
     ]

@@ -187,6 +187,14 @@ class KeysetScan:
             return await self._read_sized_page(low, end, count, min(max_bytes, MAX_PAGE_BYTES))
         return await self._read_page(low, end, count)
 
+    async def read_all_rows(self) -> RowPage | None:
+        """Read all rows in one statement. None: they do not fit into a page, and the transaction may have ended."""
+        order = "" if self._relation.keyless else f"ORDER BY {self._keyset.build_order_by()} "
+        where = join_and(self._where)
+        bulk = bool(self._db.row_encoding)
+        page = await self._run_select(self._select, where, f"{order}LIMIT {PAGE_ROWS}", MAX_PAGE_BYTES, bulk=bulk)
+        return None if page.truncated or len(page.rows) == PAGE_ROWS else page
+
     async def read_column(self, column: Column) -> AsyncIterator[list[tuple[Any, Position]]]:
         """Yield the value of a column and the position for all rows, page by page."""
         read = self._stream_pages() if self._relation.keyless else self._read_pages(None, None, PAGE_ROWS)

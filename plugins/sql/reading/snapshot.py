@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
 from plugins.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
-from plugins.sql.database import Database, JoinedSnapshot
+from plugins.sql.database import Database, JoinedSnapshot, TableName
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import SeveralPages
@@ -76,7 +76,7 @@ class Holder:
                 raise
             raise SnapshotLost(f"the snapshot could not be taken ({error})") from None
         holder._watcher = asyncio.create_task(holder._watch_run(context))
-        _get_holders(context)[holder.id] = holder
+        get_holders(context)[holder.id] = holder
         return holder
 
     async def _watch_run(self, context: PluginContext) -> None:
@@ -96,7 +96,7 @@ class Holder:
                             await self.db.renew_snapshot()
         finally:
             self._is_open = False
-            _get_holders(context).pop(self.id, None)
+            get_holders(context).pop(self.id, None)
             async with self._lock:
                 await self.db.close()
 
@@ -143,9 +143,9 @@ class Holder:
                 self._is_open = False
                 raise
 
-    async def note_table(self, table: Relation) -> None:
+    async def note_table(self, table: TableName | None) -> None:
         """Let the connection note which table has this name now, so that it notices a swap before the first page."""
-        async with self._use_connection(), self.db.guard_snapshot_page(table.table):
+        async with self._use_connection(), self.db.guard_snapshot_page(table):
             pass
 
     @contextlib.asynccontextmanager
@@ -156,7 +156,7 @@ class Holder:
             self._locked |= {table.source} if self.db.keeps_snapshot_locks else set()
 
 
-def _get_holders(context: PluginContext) -> dict[str, Holder]:
+def get_holders(context: PluginContext) -> dict[str, Holder]:
     """Return the holders of this process, by the id of their snapshot."""
     holders: dict[str, Holder] = {} if context.shared is None else context.shared.setdefault(Holder, {})
     return holders
@@ -179,18 +179,26 @@ class SnapshotPlanner:
         if tables == 1 and table.keyless:  # it is read in one statement
             return await plan_shards(db, table, request)
         is_small = tables == 1 and await is_too_small_to_shard(db, table)
+        snapshot = await self.choose_snapshot(table.table, is_alone=tables == 1, is_small=is_small)
+        is_serial = not (snapshot.missing or db.exports_snapshots)
+        plans = await plan_shards(db, table, whole if is_small or is_serial else request)
+        return assign_snapshot(context, plans, snapshot, pinned=is_serial and bool(snapshot.id))
+
+    async def choose_snapshot(
+        self, table: TableName | None, *, is_alone: bool = False, is_small: bool = False
+    ) -> ShardSnapshot:
+        """Return the snapshot for a table, and take it if it is the first. `is_alone`: the run has no other table."""
+        context = self._context
+        db = self._db
         if self._versions is None:
             self._versions = {} if is_small and not context.options.parsed_url.path else await self._read_versions()
-        snapshot = ShardSnapshot(missing="" if is_small else await db.explain_missing_snapshot(table.table))
-        if not (is_small or snapshot.missing) and (tables > 1 or db.exports_snapshots):
+        snapshot = ShardSnapshot(missing="" if is_small else await db.explain_missing_snapshot(table))
+        if not (is_small or snapshot.missing) and (not is_alone or db.exports_snapshots):
             snapshot = self._shared = self._shared or await self._take_snapshot()
-        is_serial = not (snapshot.missing or db.exports_snapshots)
-        if is_serial and (holder := _get_holders(context).get(snapshot.id)):
+        if not db.exports_snapshots and (holder := get_holders(context).get(snapshot.id)):
             with contextlib.suppress(SnapshotLost):  # the shard meets it again
                 await holder.note_table(table)
-        plans = await plan_shards(db, table, whole if is_small or is_serial else request)
-        snapshot = replace(snapshot, version=_pick_version(self._versions, table))
-        return assign_snapshot(context, plans, snapshot, pinned=is_serial and bool(snapshot.id))
+        return replace(snapshot, version=pick_version(self._versions, table))
 
     async def _read_versions(self) -> Mapping[str, str]:
         return await self._db.read_data_versions(self._context.options.schema, self._context.options.table)
@@ -212,13 +220,14 @@ class SnapshotPlanner:
         return ShardSnapshot(holder.id)
 
 
-def _pick_version(versions: Mapping[str, str], table: Relation) -> str:
-    return versions.get(table.table[1] if table.table else "") or versions.get("", "")
+def pick_version(versions: Mapping[str, str], table: TableName | None) -> str:
+    """Return the data version of a table, from the result of `Database.read_data_versions`."""
+    return versions.get(table[1] if table else "") or versions.get("", "")
 
 
 async def read_data_version(db: Database, table: Relation) -> str:
     """Read the data version of a table; "" if the database has none."""
-    return _pick_version(await db.read_data_versions(*table.table or (None, None)), table)
+    return pick_version(await db.read_data_versions(*table.table or (None, None)), table.table)
 
 
 async def read_snapshot_batches(
@@ -241,14 +250,14 @@ async def read_snapshot_batches(
             if missing := await reader.db.explain_missing_snapshot(reader.relation.table):
                 raise SnapshotLost(missing)
             stack.push_async_callback((holder := await Holder.open(plugin)).close)
-            reader = await _attach_snapshot(plugin, reader, replace(snapshot, id=holder.id), holder)
+            reader = await attach_snapshot(plugin, reader, replace(snapshot, id=holder.id), holder)
         elif snapshot is not None:
-            reader = await _attach_snapshot(plugin, reader, snapshot, _get_holders(plugin).get(snapshot.id))
+            reader = await attach_snapshot(plugin, reader, snapshot, get_holders(plugin).get(snapshot.id))
         async for batch in await stack.enter_async_context(contextlib.aclosing(reader.read_batches(context))):
             yield batch
 
 
-async def _attach_snapshot(
+async def attach_snapshot(
     plugin: PluginContext, reader: BatchReader, snapshot: ShardSnapshot, holder: Holder | None
 ) -> BatchReader:
     """Return a reader whose pages come from the snapshot. `holder`: that of this process, if it has one."""

@@ -39,11 +39,12 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
+from plugins.capabilities import ReadsSmallStreams, SmallStream
 from plugins.row_security import HIDDEN_ROWS
 from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
-from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSurvey
-from plugins.sql.reading import relation
+from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
+from plugins.sql.reading import relation, small_tables
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value
 from plugins.sql.reading.horizon import PendingBound, find_horizon
@@ -125,7 +126,7 @@ class SqlSourceOptions(SqlTableOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource(Source[SqlSourceOptions], ReadsByKey):
+class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     declares_fields = True
@@ -149,6 +150,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         self._db: Database | None = None
         self._probed: dict[str, Schema] = {}
         self._survey: TableSurvey | None = None
+        self._described: dict[str, TableSchema] = {}
         self._snapshots: SnapshotPlanner | None = None
         self.source_state: dict[str, Any] = {}
 
@@ -165,9 +167,11 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         db = await self._ensure_connected()
         schema = self.options.schema
         streams = []
-        for name, records in (await self._list_tables()).items():
+        sizes = await self._list_tables()
+        await self.describe_ahead([name for name in sizes if name not in self._described])
+        for name, records in sizes.items():
             try:
-                table = await db.describe_table(schema, name)
+                table = self._described.get(name) or await db.describe_table(schema, name)
             except Permanent as error:
                 if error.code != HIDDEN_ROWS:
                     raise
@@ -233,10 +237,37 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
     async def describe_stream(self, name: str) -> Stream:
         if self.options.is_whole_schema and not name:
             return Stream(name=self.options.stream)
-        (table,) = await self._describe_relations(name)
+        if self.options.is_whole_schema and (described := self._described.get(name)):
+            place = (self.options.schema, name)
+            db = await self._ensure_connected()
+            table = relation.build_relation(db, place, described, self.options.key_columns, children=False)
+        else:
+            (table,) = await self._describe_relations(name)
         if await has_null_key(await self._ensure_connected(), table.source, table.columns, table.primary_key):
             table = msgspec.structs.replace(table, primary_key=())
         return Stream(name=self.options.stream or table.name, schema=table.schema)
+
+    async def describe_ahead(self, names: Sequence[str]) -> None:
+        self._described |= await small_tables.describe_tables(
+            await self._ensure_connected(), self.options.schema, names
+        )
+
+    async def read_small_streams(
+        self, contexts: Mapping[str, CollectContext]
+    ) -> AsyncGenerator[dict[str, SmallStream], None]:
+        """Read nothing if the run requires a snapshot: no table may then be published before all have been read."""
+        if self.options.snapshot == "require":
+            return
+        db = await self._ensure_connected()
+        if wants_snapshot(self.context, next(iter(contexts.values())).request):
+            self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
+        async with db.combine_statements():
+            rows = await self._list_tables()
+            names = small_tables.choose_small_tables(contexts, rows, await db.measure_tables(self.options.schema))
+        partial = self._survey.user_rows if self._survey else {}
+        chosen = {name: contexts[name] for name in names if name not in partial}
+        async for group in small_tables.SmallTableReader(self.context, db, chosen, self._snapshots).read_groups():
+            yield group
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         relations = await self._describe_relations(request.stream)

@@ -16,6 +16,8 @@ is stored exactly once.
     single_commit   publishes a run with its only commit
     group_commit    stores the first runs of small tasks in shared transactions
     receipts        the one row of state that each of those tasks leaves
+    small_tables    stores the full runs of many small tables in one transaction, and inspects many tables at once
+    table_states    reads and writes the state of all those tables
     mirror          commits all tables of a change stream together
     net_changes     reduces the changes of a table to the last one for each key, and writes them
     verify          reports which runs and rows the database still has

@@ -34,7 +34,7 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.changes import CHANGE
-from plugins.sql.connection import connect_database
+from plugins.sql.connection import connect_database, name_target
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.state_place import locate_state
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -154,7 +154,7 @@ class CommitGroup:
         """Commit on one connection until the queue is empty. An error declines the tasks that it concerns."""
         members = self._take_members()
         try:
-            target = f"{self._options.schema or ''}.{self._options.table}"
+            target = name_target(self._options.schema, self._options.table)
             db = await connect_database(self._context, target=target)
             try:
                 await db.enforce_constraints()

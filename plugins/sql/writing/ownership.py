@@ -22,6 +22,10 @@ from plugins.tables.sites import name_sites_owner
 _FIELDS = ("task", "name", "claim", "field")
 
 
+Claims = dict[tuple[str, str], set[str]]
+"""(table, kind of claim) -> the columns that have it."""
+
+
 class TableClaim(enum.StrEnum):
     """What a task has done to a table."""
 
@@ -48,7 +52,7 @@ class TableOwnership(SinkPart):
     """The claims of one task. Call `refresh_claims` first."""
 
     task: str
-    _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
+    _claims: Claims = dataclasses.field(default_factory=dict)
     _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
     """The description of each table after which the claims were last read."""
 
@@ -88,6 +92,11 @@ class TableOwnership(SinkPart):
     def get_claimed_columns(self, table: str, claim: TableClaim) -> set[str]:
         """Return the columns of a table that have this claim, as `Database.fold_case` spells them."""
         return self._claims.get((table, claim), set())
+
+    def list_written_columns(self, name: str, table: TableSchema | None) -> list[Column]:
+        """Return the columns that the task writes, in their order in the table."""
+        written = self.get_claimed_columns(name, TableClaim.WROTE)
+        return [column for field, column in index_columns(self.db, table).items() if field in written]
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""

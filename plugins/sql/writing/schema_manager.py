@@ -49,10 +49,18 @@ class SchemaManager:
     """The tables of one schema, or of all if their names are qualified. `context`: that of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
-    selects the rows that the sink may count and delete: those of its `site`, or all rows.
+    selects the rows that the sink may count and delete: those of its `site`, or all rows. `declarations`: a cache for
+    `resolve_field` that several instances share.
     """
 
-    def __init__(self, db: Database, context: PluginContext, *, may_alter: bool = True) -> None:
+    def __init__(
+        self,
+        db: Database,
+        context: PluginContext,
+        *,
+        may_alter: bool = True,
+        declarations: dict[str, str | None] | None = None,
+    ) -> None:
         self._db = db
         self.context = context
         self.may_alter = may_alter
@@ -63,7 +71,7 @@ class SchemaManager:
         self._created_schemas: set[str] = set()
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
-        self._declarations: dict[str, str | None] = {}
+        self._declarations = {} if declarations is None else declarations
 
     def use_database(self, db: Database) -> None:
         """Continue on another connection, with the descriptions that are cached."""
@@ -200,7 +208,7 @@ class SchemaManager:
         try:
             if table is None:
                 await self.ensure_schema(name)
-                await db.execute(self._build_create_table(name, columns, key))
+                await db.execute(self.build_create_table(name, columns, key))
                 return True
             async with db.lock_definition(quoted_name):
                 if not await self.is_table_current(name):
@@ -355,10 +363,13 @@ class SchemaManager:
                     raise
         raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
 
-    def _build_create_table(self, name: str, columns: Sequence[Field], key: Sequence[str]) -> str:
+    def build_create_table(
+        self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True
+    ) -> str:
         parts = [*map(self._db.format_column, columns)]
         parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
-        return f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
+        create = "CREATE TABLE IF NOT EXISTS" if if_missing else "CREATE TABLE"
+        return f"{create} {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 
     def build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
         """Build the statement that creates the unique index of an upsert, if it is missing."""

@@ -12,8 +12,9 @@ same moment; the slower one then checks the table again.
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
-from typing import Annotated
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from typing import Annotated, Any
 
 import msgspec
 
@@ -53,18 +54,34 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import TYPE_WORDS, parse_type
-from plugins.capabilities import AcceptsEncodedRows, CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
-from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
-from plugins.sql.database import Database
+from plugins.capabilities import (
+    AcceptsEncodedRows,
+    CommitsAndPublishes,
+    CommitsFirstRun,
+    CommitsSmallRuns,
+    HasReferences,
+    InspectedTable,
+    RunsSql,
+    SmallRun,
+)
+from plugins.sql.connection import (
+    OPERATIONAL_OPTIONS,
+    SqlTableOptions,
+    connect_database,
+    list_database_files,
+    name_target,
+)
+from plugins.sql.database import MAX_GROUP_TABLES, Database
 from plugins.sql.state_place import locate_state
 from plugins.sql.url import load_dialects
+from plugins.sql.writing import small_tables
 from plugins.sql.writing.group_commit import commit_in_group
 from plugins.sql.writing.mirror import Mirror
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.receipts import expand_receipt, is_receipt
-from plugins.sql.writing.schema_manager import SchemaManager, index_columns
+from plugins.sql.writing.schema_manager import SchemaManager
 from plugins.sql.writing.single_commit import commit_and_publish
 from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
 from plugins.sql.writing.state import (
@@ -150,6 +167,7 @@ class SqlSink(
     HasReferences,
     CommitsAndPublishes,
     CommitsFirstRun,
+    CommitsSmallRuns,
     AcceptsEncodedRows,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
@@ -341,6 +359,33 @@ class SqlSink(
         simple = not self._sweeps_rows and STREAM_PLACEHOLDER not in self.options.table
         return simple and await commit_in_group(self.context, run)
 
+    @classmethod
+    async def commit_small_runs(cls, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
+        by_sink = {run.sink: run for run in runs}
+        stored: dict[SmallRun, Position] = {}
+        for sinks in _group_sinks([*by_sink]):
+            stored |= await sinks[0].commit_group([by_sink[sink] for sink in sinks])
+        return stored
+
+    async def commit_group(self, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
+        """Do what `commit_small_runs` does, for runs whose sinks differ from this one only in their table."""
+        if self._sweeps_rows:
+            return {}
+        db = await self._ensure_connected(runs[0].context.task)
+        return await small_tables.commit_small_runs(db, self._state.place, runs)
+
+    @classmethod
+    async def inspect_sinks(
+        cls, task: str, sinks: Sequence[Sink[Any]], needs_fingerprint: Callable[[SinkContent], bool]
+    ) -> Sequence[InspectedTable | None]:
+        inspected: dict[Sink[Any], InspectedTable | None] = {}
+        for group in _group_sinks(sinks):
+            names = [sink.options.table for sink in group]
+            with contextlib.suppress(Permanent):  # the table concerned reports it
+                tables = await small_tables.inspect_tables(group[0].context, task, names, needs_fingerprint)
+                inspected |= zip(group, map(tables.get, names), strict=True)
+        return [*map(inspected.get, sinks)]
+
     async def publish(self, run: RunSummary) -> None:
         await (await self._create_publisher(run)).publish()
 
@@ -380,9 +425,7 @@ class SqlSink(
         db = await self._ensure_connected(task)
         name = self.options.table
         await self._ownership.refresh_claims()
-        written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
-        table = await db.describe_table(self.options.schema, name)
-        columns = [column for field, column in index_columns(db, table).items() if field in written]
+        columns = self._ownership.list_written_columns(name, await db.describe_table(self.options.schema, name))
         return await db.digest_table(self._schemas.quote_table(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
@@ -419,7 +462,7 @@ class SqlSink(
         if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             yield None
             return
-        db = await connect_database(self.context, target=f"{options.schema or ''}.{name}" if writes else "")
+        db = await connect_database(self.context, target=name_target(options.schema, name) if writes else "")
         try:
             state = StateTables(db, await locate_state(db, options.schema), copy.task, name)
             schemas = SchemaManager(db, self.context)
@@ -521,7 +564,7 @@ class SqlSink(
             options = self.options
             if self.context.site and options.schema == ALL_SCHEMAS:
                 raise Permanent("sites may not choose the schema of a table; name one in `schema`", code="options")
-            self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
+            self._db = await connect_database(self.context, target=name_target(options.schema, options.table))
             self._db.hides_details = bool(self.context.site)
             self._schemas = SchemaManager(self._db, self.context)
             place = await locate_state(self._db, options.schema)
@@ -607,6 +650,19 @@ class _RolledBack(Exception):
 
     def __init__(self, refusals: Sequence[RefusedWrite]) -> None:
         self.refusals = refusals
+
+
+def _group_sinks(sinks: Sequence[Sink[Any]]) -> Iterator[list[SqlSink]]:
+    """Yield groups of sinks that differ only in their table. Leaves out those that have no table for themselves."""
+    alike: dict[bytes, list[SqlSink]] = {}
+    for sink in sinks:
+        if isinstance(sink, SqlSink) and not (sink.context.site or STREAM_PLACEHOLDER in sink.options.table):
+            alike.setdefault(msgspec.json.encode(msgspec.structs.asdict(sink.options) | {"table": ""}), []).append(sink)
+    for members in alike.values():
+        uses = Counter(sink.options.table for sink in members)
+        single = [sink for sink in members if uses[sink.options.table] == 1]
+        for start in range(0, len(single), MAX_GROUP_TABLES):
+            yield single[start : start + MAX_GROUP_TABLES]
 
 
 def _is_table_name(name: str) -> bool:

@@ -1,0 +1,93 @@
+"""Databases with many small tables, which are copied in groups. PostgreSQL's own client is the judge."""
+
+from pathlib import Path
+
+from tests.node.cli.copy.conftest import read_error, read_result
+from tests.node.cli.copy.test_servers import create_database, run_psql
+
+MAX_STATEMENTS = 10
+"""For one more small table, in the source and the sink together."""
+ONE_BY_ONE = ("--set", "limits.timeout=1h")
+"""Only shards apply a time limit, so each table gets one."""
+KINDS = """
+    CREATE SCHEMA sales;
+    CREATE DOMAIN amount AS numeric(9, 2);
+    CREATE TYPE mood AS ENUM ('sad', 'glad');
+    CREATE TABLE empty (id int PRIMARY KEY, note text NOT NULL);
+    CREATE TABLE keyless AS SELECT n % 3 AS n, nullif(repeat(E'\\\\''"\\n\\t', n % 4), '') AS "A b"
+        FROM generate_series(1, 9) n;
+    CREATE TABLE sales.orders (region text, id bigint, total amount, feeling mood, PRIMARY KEY (region, id));
+    INSERT INTO sales.orders SELECT 'é' || n % 2, n, n / 7.0, 'glad' FROM generate_series(1, 700) n;
+    CREATE TABLE app AS SELECT gen_random_uuid() id, jsonb_build_object('a', n / 3.0) doc,
+        array['x', NULL, 'NULL'] tags, sha256(n::text::bytea) body,
+        '10.0.0.1'::inet + n ip, n * interval '1 day 1s' took FROM generate_series(1, 50) n;
+    CREATE TABLE extremes (f float8, r real, d date, at timestamptz, n numeric, b bit(3), c char(3), grid int[]);
+    INSERT INTO extremes VALUES ('NaN', '-Infinity', 'infinity', '0044-03-15 BC', 'NaN', '101', 'a', '{{1,2},{3,4}}'),
+        (5e-324, 0.1, '0001-01-01', now(), 1e100, NULL, '', '{}');
+    CREATE TABLE texts AS SELECT unnest(ARRAY[NULL, '', '\\N', 'E''\\N''', '$1', E'\\b\\f\\r\\x01', '\\']) AS note;
+    CREATE TABLE vertical AS SELECT E'a\\x0b' AS note;
+    CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child () INHERITS (parent);
+    INSERT INTO parent VALUES (1); INSERT INTO child VALUES (1), (2)
+"""
+NAMES = ("empty", "keyless", "sales.orders", "app", "extremes", "texts", "vertical", "parent", "child")
+DEFINITIONS = """
+    SELECT attrelid::regclass::text, attnum, attname, format_type(atttypid, atttypmod), attnotnull,
+           (SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p')
+    FROM pg_attribute JOIN pg_class ON oid = attrelid
+    WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND relnamespace::regnamespace::text IN ('public', 'sales')
+    ORDER BY 1, 2"""
+STATE = """
+    SELECT name, claim, field FROM _collect._collect_owned WHERE claim <> 'standalone'
+    UNION ALL SELECT name, 'rows', min_rows::text FROM _collect._collect_counts
+    UNION ALL SELECT target, 'fingerprint', identity::jsonb ->> 'fingerprint' FROM _collect._collect_identities
+    ORDER BY 1, 2, 3"""
+SHARED_COMMITS = "SELECT count(DISTINCT xmin::text) FROM _collect._collect_targets"
+
+
+def read_rows(url: str) -> list[str]:
+    return run_psql(url, "; ".join(f"SELECT '{name}', t::text FROM ONLY {name} t ORDER BY 2" for name in NAMES))
+
+
+def test_a_group_leaves_what_shards_leave(postgresql: str) -> None:
+    shop = create_database(postgresql, KINDS)
+    grouped = create_database(postgresql)
+    single = create_database(postgresql)
+    results = [read_result(shop, grouped), read_result(shop, single, *ONE_BY_ONE)]
+    assert [run_psql(url, SHARED_COMMITS) for url in (grouped, single)] == [["1"], [str(len(NAMES))]]
+    assert read_rows(grouped) == read_rows(shop)
+    for query in (DEFINITIONS, STATE):
+        assert run_psql(grouped, query) == run_psql(single, query)
+    summaries = [([(table.name, table.rows) for table in result.tables], result.warnings) for result in results]
+    assert summaries[0] == summaries[1]
+
+    run_psql(shop, "DELETE FROM sales.orders WHERE id % 2 = 0; ALTER TABLE keyless ADD more int DEFAULT 4")
+    for url in (grouped, single):
+        assert read_result(shop, url).warnings == results[0].warnings
+        assert read_rows(url) == read_rows(shop)
+        assert run_psql(url, SHARED_COMMITS) == ["2"]
+    run_psql(grouped, "UPDATE parent SET id = 5")
+    assert read_error(shop, grouped, code=2)[0] == "unconfirmed"
+    assert run_psql(grouped, "TABLE parent") == ["5"]
+
+
+def count_statements(server: str, tables: int) -> list[int]:
+    """Count the statements of a first and of a repeated copy in the server's log, also those that travel together."""
+    create = "CREATE TABLE t{0} (id int PRIMARY KEY, note text); INSERT INTO t{0} SELECT generate_series(1, 100), 'a'"
+    urls = [create_database(server, "; ".join(map(create.format, range(tables)))), create_database(server)]
+    log = Path(run_psql(urls[0], "SHOW data_directory")[0]).with_name("server.log")
+    for url in urls:
+        run_psql(url, f"ALTER DATABASE {url.rpartition('/')[2]} SET log_statement = 'all'")
+    counts = []
+    for _ in range(2):
+        start = log.stat().st_size
+        assert read_result(*urls).rows == 100 * tables
+        text = log.read_bytes()[start:]
+        counts.append(sum(map(text.count, (b"LOG:  statement: ", b"LOG:  execute ", b"; "))))
+    assert min(counts) > tables
+    return counts
+
+
+def test_one_more_small_table_takes_few_statements(postgresql: str) -> None:
+    """Fifty more tables are one more group."""
+    for few, many in zip(count_statements(postgresql, 10), count_statements(postgresql, 60), strict=True):
+        assert (many - few) / 50 <= MAX_STATEMENTS

@@ -1,0 +1,162 @@
+"""Small tables that the job which plans their run copies in groups. A plain SELECT is the judge."""
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+import sqlite3
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.execution.host.loop import TimeSlice
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.jobs.job import JobRun
+from plugins.registry import Registry
+from plugins.sql.reading.scan import PAGE_ROWS
+from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.sink import SqlSink
+from tests.node.execution.conftest import job
+from tests.plugins.databases import Session, open_session, query_file, shared
+
+__all__ = ["shared"]
+
+TABLES = [f"t{number}" for number in range(7)]
+NOTES = [None, "", "'\\\"\n\t", "é😀", "NULL", "\\N", "$1; --"]
+
+
+@dataclasses.dataclass
+class Route:
+    """From the SQLite file `source` into the database `sink`."""
+
+    source: sqlite3.Connection
+    sink: Session
+    host: PluginHost
+    chance: random.Random = dataclasses.field(default_factory=lambda: random.Random(3))
+
+    def fill_table(self, name: str, count: int) -> None:
+        """Every other table has a primary key."""
+        key = "PRIMARY KEY" * (len(name) + ord(name[-1]) & 1)
+        self.source.execute(f"CREATE TABLE IF NOT EXISTS {name} (id INTEGER {key}, n BIGINT, note TEXT)")
+        rows = [(row, self.chance.getrandbits(62), self.chance.choice(NOTES)) for row in range(count)]
+        with self.source:
+            self.source.execute(f"DELETE FROM {name}")
+            self.source.executemany(f"INSERT INTO {name} VALUES (?, ?, ?)", rows)
+
+    def fill_tables(self) -> None:
+        for name, count in zip(TABLES, self.chance.sample([0, 1, 2, 30, 31, 200, 600], len(TABLES)), strict=True):
+            self.fill_table(name, count)
+
+    def read_source(self, names: list[str] = TABLES) -> list[list[tuple[Any, ...]]]:
+        return [self.source.execute(f"SELECT id, n, note FROM {name} ORDER BY id").fetchall() for name in names]
+
+    def read_sink(self, names: list[str] = TABLES) -> list[list[tuple[Any, ...]]]:
+        return [[*map(tuple, self.sink.run(f"SELECT id, n, note FROM {name} ORDER BY id"))] for name in names]
+
+    async def plan_run(self, run: str, task: str = "task") -> JobReport:
+        source = {"plugin": "sql", "path": "input.db", "schema": "main"}
+        sink = {"plugin": "sql", "url": self.sink.url, "table": "{stream}"}
+        plan = job(source, sink, key=JobKey(task, run, "plan", ""), past=TaskPast((1,), task), replaces=True)
+        reports: list[JobReport] = []
+        await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run()
+        assert reports[-1].state == "planned", reports[-1].error
+        return reports[-1]
+
+
+def count_copied(report: JobReport) -> dict[str, int]:
+    return {stream.name: stream.copied.written for stream in report.stream_plans if stream.copied is not None}
+
+
+@pytest.fixture(
+    params=[pytest.param(name, marks=pytest.mark.slow) for name in ("postgresql", "mariadb", "sqlite", "duckdb")]
+)
+def sink(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]:
+    if request.param == "duckdb":
+        yield Session("duckdb:copy.duckdb", lambda statement: query_file(tmp_path / "copy.duckdb", statement))
+        return
+    with open_session(request, request.param, tmp_path) as session:
+        if request.param == "mariadb":
+            session.run("ALTER DATABASE CHARACTER SET utf8mb4")
+        yield session
+
+
+@pytest.fixture
+def route(sink: Session, shared: dict[Any, Any], tmp_path: Path) -> Iterator[Route]:
+    registry = Registry()
+    registry.add("source", "sql", SqlSource)
+    registry.add("sink", "sql", SqlSink)
+    host = PluginHost(
+        registry=registry,
+        roots=FolderRoots({"default": tmp_path}),
+        secrets=Secrets(None),
+        metrics=PluginCounters().get_metrics,
+        log=lambda *_, **__: None,
+        turn=TimeSlice(time.monotonic),
+        shared=None if sink.url.startswith("duckdb") else shared,
+    )
+    with contextlib.closing(sqlite3.connect(tmp_path / "input.db")) as source:
+        made = Route(source, sink, host)
+        made.fill_tables()
+        yield made
+
+
+async def test_each_run_replaces_the_rows_once_and_a_late_run_changes_nothing(route: Route) -> None:
+    for run in ("1-run", "3-run"):
+        route.fill_tables()
+        expected = route.read_source()
+        counts = dict(zip(TABLES, map(len, expected), strict=True))
+        assert count_copied(await route.plan_run(run)) == counts
+        assert route.read_sink() == expected
+    route.fill_tables()
+    assert count_copied(await route.plan_run("3-run")) == counts  # an attempt whose report was lost
+    assert count_copied(await route.plan_run("2-run")) == {}
+    assert route.read_sink() == expected
+
+
+async def test_two_executors_of_one_run_store_the_rows_once(route: Route) -> None:
+    for run in ("1-run", "2-run"):
+        route.fill_tables()
+        reports = await asyncio.gather(route.plan_run(run), route.plan_run(run))
+        copied = [*count_copied(reports[0])]
+        assert reports[0].stream_plans == reports[1].stream_plans
+        assert route.read_sink(copied) == route.read_source(copied)
+        assert copied == TABLES or route.sink.url.startswith("mysql")  # there, each may find a table of the other
+
+
+async def test_a_table_that_needs_a_closer_look_is_left_to_its_shards(route: Route) -> None:
+    route.fill_table("large", PAGE_ROWS)
+    route.fill_table("prepared", 3)
+    route.fill_table("invalid", 3)
+    route.source.executescript("UPDATE invalid SET note = CAST(x'ff' AS TEXT) WHERE id = 1")
+    route.sink.run("CREATE TABLE prepared (id bigint, n bigint, note text)")
+    route.sink.run("INSERT INTO prepared VALUES (-1, 0, 'mine')")
+    assert [*count_copied(await route.plan_run("1-run"))] == TABLES
+    assert route.read_sink(["prepared"]) == [[(-1, 0, "mine")]]
+
+    for name in TABLES:
+        route.fill_table(name, 1)
+    assert [*count_copied(await route.plan_run("2-run"))] == TABLES
+    before = route.read_sink()
+    for name in TABLES:
+        route.fill_table(name, 2)
+    route.source.executescript("ALTER TABLE t0 ADD more TEXT; UPDATE t1 SET n = 5")
+    route.sink.run("CREATE UNIQUE INDEX refuses_a_row ON t1 (n)")
+    route.sink.run("ALTER TABLE t2 ADD memo text")
+    assert [*count_copied(await route.plan_run("3-run"))] == TABLES[3:]
+    assert route.read_sink() == [*before[:3], *route.read_source(TABLES[3:])]
+
+
+async def test_the_tables_of_another_task_stay(route: Route) -> None:
+    await route.plan_run("1-run")
+    before = route.read_sink()
+    route.fill_tables()
+    report = await route.plan_run("2-run", task="other")
+    assert [stream.status for stream in report.stream_plans] == ["failed"] * len(TABLES)
+    assert route.read_sink() == before
