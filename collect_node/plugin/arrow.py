@@ -293,7 +293,11 @@ def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | N
                 return pa.chunked_array([chunk.view(arrow_type) for chunk in unscaled.chunks], arrow_type)
     whole = rf"0|[1-9]\d{{0,{precision - scale - 1}}}" if precision > scale else "0"
     fraction = rf"(\.\d{{1,{scale}}})?" if scale else ""
-    return texts.cast(arrow_type) if _match_texts(texts, f"-?({whole}){fraction}") else None
+    if _match_texts(texts, f"-?({whole}){fraction}"):
+        return texts.cast(arrow_type)
+    if not (scale and _match_texts(texts, rf"-?({whole})(\.\d{{1,{scale}}}0*)?")):
+        return None
+    return pc.replace_substring_regex(texts, rf"(\.\d{{{scale}}})0+$", r"\1").cast(arrow_type)
 
 
 def _parse_floats(texts: pa.ChunkedArray) -> pa.ChunkedArray | None:

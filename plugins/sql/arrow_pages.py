@@ -22,6 +22,10 @@ _ERRORS = (pa.ArrowException, ValueError, OverflowError, TypeError)
 _CLASSES = {"int64": int, "float64": float, "binary": bytes}
 _NO_UUID = "0" * 32
 _TEXT_FORMAT = csv.ParseOptions(delimiter="\t", quote_char=False, ignore_empty_lines=False)
+_ARRAY_ITEM = r'(?s)("(?:[^"\\]|\\.)*"|[^,]+),'
+_ARRAY_QUOTING = r'(?s)^"|"$|\\(.)'
+_ITEM_KINDS = {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "text", "boolean", "uuid", "date", "datetime", "timestamp"}
+"""Arrays of these, and of decimals with a precision, are parsed by Arrow."""
 
 
 class TableRows(Sequence[Row]):
@@ -169,6 +173,8 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
             return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
         case "time":
             return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)
+        case "list" if values.type == pa.string():
+            return _parse_arrays(values.combine_chunks(), own.children[0].type)
         case "json":
             return pa.ExtensionArray.from_storage(target, values.combine_chunks())
         case "uuid":
@@ -176,6 +182,33 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
             filled = pa.Array.from_buffers(pa.binary(16), len(values), [None, pa.py_buffer(digits)])
             return pa.ExtensionArray.from_storage(target, pc.if_else(values.is_valid().combine_chunks(), filled, None))
     return None
+
+
+def _parse_arrays(literals: pa.Array, item: Type) -> pa.Array | None:
+    """Parse arrays of PostgreSQL, such as `{1,NULL,"a b"}`. None: one has several dimensions, or its own bounds."""
+    target = arrow.to_arrow_type(item)
+    is_flat = pc.and_not(pc.starts_with(literals, "{"), pc.starts_with(literals, "{{"))
+    if not ((item.kind in _ITEM_KINDS or pa.types.is_decimal(target)) and pc.all(is_flat, min_count=0).as_py()):
+        return None
+    listed = pc.binary_replace_slice(pc.binary_replace_slice(literals, -1, 2**31, ""), 0, 1, "")
+    listed = pc.if_else(pc.equal(literals, "{}"), None, listed)  # splitting would find one empty item
+    has_quotes = pc.any(pc.match_substring(listed, '"')).as_py()
+    if has_quotes:  # NUL takes the place of the commas between items, because no value has one
+        marked = pc.replace_substring_regex(pc.binary_join_element_wise(listed, "", ","), _ARRAY_ITEM, "\\1\0")
+        listed = pc.ascii_rtrim(marked, "\0")
+    split = pc.split_pattern(listed, "\0" if has_quotes else ",")
+    items = pc.if_else(pc.equal(split.values, "NULL"), None, split.values)
+    if has_quotes:
+        items = pc.replace_substring_regex(items, _ARRAY_QUOTING, r"\1")
+    if item.kind == "boolean":
+        parsed = pc.equal(items, "t")
+    elif item.kind in ("uuid", "timestamp"):
+        parsed = _parse_column(pa.chunked_array([items]), item, target)
+    else:
+        parsed = items.cast(target)
+    parsed = parsed.combine_chunks() if isinstance(parsed, pa.ChunkedArray) else parsed
+    list_type = arrow.to_arrow_type(types.build_list_type(item))
+    return pa.ListArray.from_arrays(split.offsets, parsed, list_type, mask=literals.is_null())
 
 
 def _keep_value(value: Any) -> Any:

@@ -38,6 +38,7 @@ quick = settings(deadline=None, max_examples=200, database=None)
 COLUMNS = TYPES.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), max_size=4)))
 ODD_TEXTS = (
     st.text("0123456789-+.eEx :TZ", max_size=6)
+    | st.from_regex(r"-?[019]{1,3}\.[019]{0,3}0{0,45}", fullmatch=True)
     | st.from_regex(
         r"(0000|1970|2024|9999)-(00|02|12)-(00|28|30)"
         r"([T ](00|23|24):(00|59):(00|60)(\.[019]{1,7})?(Z|\+02|-11:30|\+25:00)?)?",

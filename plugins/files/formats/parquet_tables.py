@@ -131,9 +131,21 @@ def _size_decimals(batch: Batch, stored: Schema, overrides: Container[str]) -> B
         elif field.name not in records.table.column_names or fits_decimal(records.table[field.name], column):
             values = []
         else:
-            values = records.list_values(field.name)
+            values = Columns(_select_decimal_shapes(records.table.select([field.name]))).list_values(field.name)
         fields[index] = Field(field.name, parquet_columns.size_decimals(field.type, column, values))
     return replace(batch, schema=replace(batch.schema, fields=tuple(fields)))
+
+
+def _select_decimal_shapes(table: pa.Table) -> pa.Table:
+    """Of one column of decimals as text, keep a row for each number of digits before and after the point."""
+    texts = table[0].combine_chunks()
+    if texts.type != pa.string() or not pc.all(pc.match_substring_regex(texts, r"^-?\d+(\.\d+)?$")).as_py():
+        return table
+    digits = pc.ascii_ltrim(texts, "-0")
+    point = pc.find_substring(digits, ".").cast(pa.int64())
+    length = pc.binary_length(pc.if_else(pc.less(point, 0), digits, pc.ascii_rtrim(digits, "0")))
+    shapes = pc.add(pc.multiply(point, 1 << 31), length)
+    return table.take(pc.index_in(shapes.unique(), shapes))
 
 
 def build_table(records: Sequence[Record], columns: Sequence[tuple[Field, list[Any]]]) -> pa.Table:

@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import uuid
+from decimal import Decimal
 from pathlib import Path
 
 import duckdb
@@ -34,6 +35,15 @@ def create_database(server: str, statements: str = "") -> str:
 
 def select_files(pattern: str) -> list[str]:
     return [row for (row,) in duckdb.execute(ROWS.format(f"'{pattern}'")).fetchall()]
+
+
+def test_numerics_without_a_precision_keep_their_digits_in_parquet(postgresql: str) -> None:
+    amount = "CASE id % 3 WHEN 0 THEN (id - 2000) / 7.0 WHEN 1 THEN round(id * 1e9, 40) END"
+    table = f"CREATE TABLE t AS SELECT id, {amount} AS amount FROM generate_series(1, 5000) id"
+    shop = create_database(postgresql, f"{table}; UPDATE t SET amount = -1e-23 WHERE id = 777")
+    assert read_result(shop, "t.parquet", "--table", "t").changed_values == {}
+    expected = [Decimal(text) if text else None for text in run_psql(shop, "SELECT amount FROM t ORDER BY id")]
+    assert [row for (row,) in duckdb.execute("SELECT amount FROM 't.parquet' ORDER BY id").fetchall()] == expected
 
 
 def test_a_database_becomes_a_lake(postgresql: str) -> None:

@@ -324,6 +324,40 @@ async def test_odd_values_are_exact(request: pytest.FixtureRequest, server: str,
             assert store_batches([as_rows]) == store_batches([as_columns]), native
 
 
+ARRAY_ITEMS = {
+    "text": f"(ARRAY[{', '.join(format_literal(text, 'postgresql') for text in ODD_TEXTS)}, 'é,'])[1 + n % 10] || tail",
+    "varchar(9)": "'v' || n",
+    "bigint": "(random() - 0.5) * 1e19",
+    "real": "CASE n % 9 WHEN 0 THEN '-Infinity' ELSE random() * 10 ^ (n % 60 - 30) END",
+    "float8": "CASE n % 9 WHEN 0 THEN 'NaN' ELSE random() * 10 ^ (n % 600 - 300) END",
+    "numeric(12,4)": "(random() - 0.5) * 1e6",
+    "boolean": "n % 3 = 0",
+    "uuid": "gen_random_uuid()",
+    "date": "date '1900-01-01' + n * 99",
+    "timestamp": "timestamp '2000-01-01' + random() * interval '9 years'",
+    "timestamptz": "now() - random() * interval '9 years'",
+}
+
+
+@pytest.mark.slow
+async def test_arrow_parses_arrays(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(arrow, "_build_nested_array")  # the way of single values
+    tail = """(ARRAY['', '', '\\', '",'])[1 + n % 4]"""
+    items = f"generate_series(id, id + id % 5 - 1) n, LATERAL (SELECT {tail} AS tail) tails"
+    arrays = ", ".join(
+        f"CASE WHEN id % 13 > 0 THEN ARRAY(SELECT CASE WHEN n % 7 > 0 THEN ({item})::{native} END FROM {items}) END"
+        f"::{native}[] AS c{index}"
+        for index, (native, item) in enumerate(ARRAY_ITEMS.items())
+    )
+    with open_session(request, "postgresql", Path()) as session:
+        session.run(f"CREATE TABLE t AS SELECT id, {arrays} FROM generate_series(1, 200) id")
+        session.run("ALTER TABLE t ADD PRIMARY KEY (id)")
+        batches = await read_batches(session, Path(), {"table": "t"}, columns=True)
+        expected = [repr(tuple(map(normalize_value, row))) for row in session.run("SELECT * FROM t ORDER BY id")]
+    assert all(isinstance(batch.records, Columns) for batch in batches)
+    assert store_batches(batches) == (expected, [])
+
+
 @pytest.mark.parametrize("server", ["postgresql", "mariadb"])
 async def test_wide_rows_make_small_batches(
     request: pytest.FixtureRequest, server: str, monkeypatch: pytest.MonkeyPatch
