@@ -166,16 +166,18 @@ class TaskLosses:
 
     def _is_history(self, stream: StreamDetail) -> bool:
         """Check whether every sink gets the changes of the stream as a history, which is never replaced."""
-        modes = {self._get_write_mode(stream, index) for index in range(len(self._spec.sink))}
-        return stream.mode == "changes" and "upsert" not in modes
+        return stream.mode == "changes" and "upsert" not in self._list_write_modes(stream)
+
+    def _list_write_modes(self, stream: StreamDetail) -> set[str]:
+        return {self._get_write_mode(stream, index) for index in range(len(self._spec.sink))}
 
     def _has_written(self, stream: StreamDetail) -> bool:
-        """Unlike `_has_rows`, leave out a run that has read nothing. Its address may be the mistake to correct."""
+        """Unlike `_has_rows`, leave out a first run that has shown no row: its address may be a mistake."""
         reader = self._reader
         is_forgotten = reader.facts.summaries or (reader.desired.deleted and not reader.facts.runs)
         if stream.copied_at or self._spec.sites is not None or is_forgotten:
             return True
-        return any(run.records.written for run in reader.list_runs())
+        return self._list_write_modes(stream) != {"replace"} and any(run.records.written for run in reader.list_runs())
 
     def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
         """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
