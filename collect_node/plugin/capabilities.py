@@ -249,6 +249,11 @@ class ReadsRows(Capability):
         It must change nothing. Yield one batch even if there is no row; positions are ignored.
         """
 
+    async def list_unread_columns(self, stream: str) -> dict[str, str]:
+        """Map each column of a stream that `read_rows` leaves out to the reason, such as "the log lacks it"."""
+        del stream
+        return {}
+
 
 class ReadsByKey(ReadsRows, Capability):
     """`collect diff` compares a stream in shards, and checks a difference without reading the whole stream again.

@@ -56,6 +56,7 @@ class FieldComparer:
         null_texts: The texts that stand for null.
         is_padded: The column is a CHAR, so trailing spaces mean nothing.
         is_spelled: The copy holds text, so it cannot tell the number 1 from the text "1".
+        holds_json_text: The copy holds a JSON or nested value as its JSON text, in which a string has its quotes.
         is_dynamic: The copy has a type for each value, and only one kind of null.
 
     """
@@ -67,6 +68,7 @@ class FieldComparer:
     null_texts: tuple[str, ...] = ()
     is_padded: bool = False
     is_spelled: bool = False
+    holds_json_text: bool = False
     is_dynamic: bool = False
 
     def __post_init__(self) -> None:
@@ -77,6 +79,8 @@ class FieldComparer:
     def convert_column(self, values: "pa.ChunkedArray | list[Any]", *, is_source: bool) -> ColumnPair:
         """Convert an Arrow column, or values in either form."""
         typed = None
+        if self.holds_json_text and not is_source:
+            values = _mark_json_texts(values)
         classes = {*map(type, values)} - {type(None)} if isinstance(values, list) and not self._is_text else {object}
         with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):
             if classes <= {str}:
@@ -237,6 +241,12 @@ class FieldComparer:
 
 
 _EXACT_COPY = StoredCopy()
+
+
+def _mark_json_texts(values: "pa.ChunkedArray | list[Any]") -> "pa.ChunkedArray | list[Any]":
+    if isinstance(values, list):
+        return [JsonText(value) if type(value) is str else value for value in values]
+    return values.cast(pa.string()).cast(pa.json_()) if arrow.from_arrow_type(values.type).kind == "text" else values
 
 
 def _require_arrow_value(target: Type, value: Any) -> Any:

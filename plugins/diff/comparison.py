@@ -76,6 +76,7 @@ async def compare_batches(
     result.source_rows = sides[0].count
     result.stored_rows = sides[1].count
     result.missing_columns = layout.missing_columns
+    result.foreign_columns = layout.list_foreign_columns()
     result.substitutes = dict(layout.substitutes)
     return result
 

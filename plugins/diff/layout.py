@@ -12,7 +12,9 @@ import pyarrow.compute as pc
 
 from collect_node.plugin import Batch, Columns, Field, JsonText, Type, types
 from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import RowSelection, StoredCopy
+from collect_node.plugin.tables import DELETED_AT
 from plugins.diff.columns import ColumnPair, FieldComparer
 
 OTHER_FIELDS = ""
@@ -37,6 +39,7 @@ class RowLayout:
             {*map(self._fold, copy.added_fields)} - given.keys()
         )
         self._ignored -= {*map(self._fold, key)}
+        self._stored = stored
         names = {self._fold(name): name for name in key}
         for folded, field in (*given.items(), *stored.items()):
             if folded not in self._ignored:
@@ -68,6 +71,8 @@ class RowLayout:
         given = given or Field(name, types.NULL)
         column = stored.type if stored and copy.null_text is None else types.NULL
         compared = _choose_type(given, column)
+        holds_json_text = column.kind == "text" and compared.kind in ("json", *types.NESTED_KINDS)
+        is_text = "text" in (column.kind, compared == types.JSON and given.type.kind)
         null_texts = () if copy.null_text is None else (copy.null_text,)
         return FieldComparer(
             name,
@@ -76,14 +81,23 @@ class RowLayout:
             self.substitutes,
             null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
             is_padded=compared == types.TEXT and bool(stored and stored.is_padded),
-            is_spelled=copy.null_text is not None
-            or "text" in (column.kind, compared == types.JSON and given.type.kind),
+            is_spelled=copy.null_text is not None or (is_text and not holds_json_text),
+            holds_json_text=holds_json_text,
             is_dynamic=not copy.has_columns and copy.null_text is None,
         )
 
     def is_compared(self, name: str) -> bool:
         """Tell whether a field counts, after the source has ended. A column that the source never had does not."""
         return self._is_open or self._fold(name) in self._given
+
+    def list_foreign_columns(self) -> list[str]:
+        """List the columns of the copy that were not compared because the source lacks them, after it has ended."""
+        own = {*map(self._fold, (*CHANGE_FIELDS, DELETED_AT, SITE))} | self._given
+        return [
+            field.name
+            for name, field in self._stored.items()
+            if name not in own and (name in self._ignored or not self.is_compared(name))
+        ]
 
     def convert_batch(self, batch: Batch, *, is_source: bool) -> pa.Table:
         """Return the records of a batch as a table of this layout."""

@@ -39,6 +39,7 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
         kept_keys: The keys of the first few of them.
         superseded: The earlier versions of rows in a copy that appends. They are not differences either.
         missing_columns: The fields of the source for which the copy has no column. Each is a difference.
+        foreign_columns: The columns that only the copy has. They were not compared.
         substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
             source it applies to. The copy must have the substitute, which is then not a difference.
 
@@ -53,6 +54,7 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
     kept_keys: list[dict[str, Any]] = []
     superseded: int = 0
     missing_columns: list[str] = []
+    foreign_columns: list[str] = []
     substitutes: dict[str, int] = {}
 
     @property

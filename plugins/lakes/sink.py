@@ -500,6 +500,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             schema=Schema(
                 tuple(field for field in (snapshot.schema.fields if snapshot else ()) if field.name not in added)
             ),
+            has_columns=snapshot is not None,
             ignores_case=True,
             keeps_old_rows=stored.keeps_old_rows
             and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=copy.changes) == "keep"),

@@ -471,6 +471,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         columns = {name: column for name, column in described.columns.items() if name not in generated}
         return replace(described, columns=columns, primary_key=tuple(key), keyless=not key)
 
+    async def list_unread_columns(self, stream: str) -> dict[str, str]:
+        async with self.borrow_connection() as db:
+            generated = (await db.read_write_rules(self.options.schema, stream)).generated
+        return dict.fromkeys(sorted(generated), "it is generated, and so is not in the log")
+
     async def prepare_load(self, table: str) -> list[Any]:
         """A transaction that changed the table before it was published may still be open."""
         self._loaded.pop(table, None)

@@ -106,6 +106,30 @@ async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Repli
         await task.client.get_task(found.companion)
 
 
+async def test_the_columns_that_were_not_compared_are_named(task: Replication) -> None:
+    await task.change_source(
+        "CREATE TABLE t (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (id * 2) STORED); INSERT INTO t VALUES (1);"
+        "CREATE TABLE plain (id int PRIMARY KEY); INSERT INTO plain VALUES (1)"
+    )
+    await task.client.submit(task.build_spec({"idle_timeout": "never"}))
+
+    async def is_loaded() -> bool:
+        changes = (await task.client.get_task("follow")).changes
+        return changes is not None and changes.streaming == 2
+
+    await wait_until(is_loaded, "the first load", 120)
+    await change_sink(task, "ALTER TABLE t ADD remark text DEFAULT 'mine'")
+    found = await task.client.diff("follow")
+    assert found.state == "equal"
+    assert {stream.name: stream.notes for stream in found.streams} == {
+        "plain": [],
+        "t": [
+            "column remark was not compared: only the sink has it",
+            "column twice was not compared: it is generated, and so is not in the log",
+        ],
+    }
+
+
 async def test_now_means_the_start_of_the_last_run(task: Replication) -> None:
     await task.change_source(USERS.replace("12000", "9"))
     steps = [

@@ -202,6 +202,8 @@ class DiffJob:
         _add_counts(result, unlisted)
         _add_uncounted_rows(result, first, unsettled, size)
         result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
+        uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
+        result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]
         if first.missing_columns and await checker.lacks_columns():
             result.changed = max(result.changed, result.repaired + 1, first.source_rows - result.missing)
             result.columns |= dict.fromkeys(first.missing_columns, result.changed)

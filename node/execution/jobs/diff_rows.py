@@ -128,6 +128,12 @@ class StreamRows:
         """The source, if its server can count the rows. A transform may drop or add rows, so they must then be read."""
         return self._reader if isinstance(self._reader, ReadsByKey) and not self._steps else None
 
+    async def explain_uncompared_columns(self, foreign: Sequence[str]) -> dict[str, str]:
+        """Map each column that a comparison leaves out to the reason. `foreign`: those that only the copy has."""
+        unread = await self._reader.list_unread_columns(self._name) if self._reader else {}
+        varying = dict.fromkeys(sorted(self.ignored), "each run gives it another value")
+        return dict.fromkeys(foreign, "only the sink has it") | varying | unread
+
     async def count_sides(self, part: RowSelection) -> tuple[int, int]:
         """Count the rows of the source and of the copy, in their servers if possible."""
         self.step = self._source_step

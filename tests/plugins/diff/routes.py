@@ -24,6 +24,7 @@ from collect_node.plugin.base import read_source
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from collect_node.plugin.values import to_json_value
+from plugins.delta.plugin import DeltaSink, DeltaSource
 from plugins.diff.comparison import compare_batches
 from plugins.diff.repair import repair_rows
 from plugins.diff.results import ComparisonResult, RowDifference
@@ -31,6 +32,7 @@ from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
+from plugins.iceberg.plugin import IcebergSink, IcebergSource
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.sql.reading.source import SqlSource
@@ -42,6 +44,8 @@ PLUGINS: dict[str, tuple[type[Source[Any]], type[Sink[Any]]]] = {
     "parquet": (ParquetSource, ParquetSink),
     "csv": (CsvSource, CsvSink),
     "jsonl": (JsonlSource, JsonlSink),
+    "delta": (DeltaSource, DeltaSink),
+    "iceberg": (IcebergSource, IcebergSink),
 }
 
 
