@@ -304,7 +304,7 @@ def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegis
 
 def _keep_schemas(spec: TaskSpec) -> TaskSpec:
     """Let a sink put each table into the schema that it has in the source, unless the sink names a schema."""
-    if spec.sites or not reads_all_schemas(spec.source):
+    if spec.sites is not None or not reads_all_schemas(spec.source):
         return spec
     sinks = [
         {"schema": ALL_SCHEMAS, **table} if table.get("table") == PLACEHOLDER and has_schemas(table) else table
