@@ -9,7 +9,7 @@ from tests.plugins.tables.targets import TARGETS
 PARTS = {
     "source": (*SOURCES,),
     "mode": ("full", "incremental", "continuous"),
-    "scope": ("one-table", "all-tables"),
+    "scope": ("one-table", "all-tables", "many-tables"),
     "route": ("direct", "site"),
     "key": ("no-key", "primary-key", "other-key", "transformed-key"),
     "transform": (*TRANSFORMS,),
@@ -17,6 +17,7 @@ PARTS = {
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }
+GROUP_SINKS = ("postgresql", "mysql", "sqlite", "duckdb")
 EVENTS = (
     "truncate",
     "add_column",
@@ -81,11 +82,19 @@ class Case(NamedTuple):
             return "delete" if self.follows_log else "keep"
         return self.on_delete
 
+    @property
+    def copies_in_groups(self) -> bool:
+        """Whether the job that plans a run would copy the table together with other small ones."""
+        replaces = self.mode == "full" and not self.has_key and self.on_delete == "default"
+        is_sql = self.kind == "table" and self.sink in GROUP_SINKS
+        return replaces and is_sql and self.route == "direct" and self.transform != "python"
+
     def is_possible(self) -> bool:
         """Check that such a task can be written down. It may still be refused."""
         return (
             self.mode != ("full" if self.follows_log else "continuous")
             and not (self.kind == "file" and self.scope == "all-tables")
+            and (self.scope != "many-tables" or self.copies_in_groups)
             and (self.has_key or SOURCES[self.source].key_column == "id")
         )
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from collect_node import ProblemError, Unconfirmed
 from collect_node.plugin import Record
+from node.execution.jobs.small_streams import MIN_STREAMS
 from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver, build_spec
 from tests.combinations.mesh import Mesh, poll
@@ -113,11 +114,14 @@ class History:
             has_key=case.has_key,
             logs_old_rows=case.follows_log and case.key in ("no-key", "other-key"),
             is_incremental=case.has_cursor,
-            reads_all_tables=case.scope == "all-tables",
+            reads_all_tables=case.scope != "one-table",
         )
         self._source = source.create_table(source.plugin, setup)
         self._sink = SinkTable(case, self._servers, folder)
         self._change_source(*(self._format_insert(qty) for qty in (1, 2, 3, *range(11, 20))))
+        if case.scope == "many-tables":
+            copies = [f"CREATE TABLE other{number} AS SELECT * FROM {TABLE}" for number in range(MIN_STREAMS)]
+            self._source.apply_change(copies, [])
         self._model.run()
         key = self._model.choose_key()
         if case.table == "user-table":

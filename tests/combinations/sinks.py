@@ -26,7 +26,7 @@ class SinkTable:
 
     def locate_table(self) -> dict[str, Any]:
         """Return the `[sink]` of the task."""
-        options = dict(self._target.locate_table("{stream}" if self._case.scope == "all-tables" else TABLE))
+        options = dict(self._target.locate_table(TABLE if self._case.scope == "one-table" else "{stream}"))
         if "path" in options:
             options["path"] = f"{self._folder.name}/{options['path']}"
         elif "url" in options:

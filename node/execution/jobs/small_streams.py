@@ -17,12 +17,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectError, ShardPlan, Source, Verifiable
+from collect_node.plugin import Batch, CollectContext, CollectError, ShardPlan, Source, Verifiable
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import FixedPlan
+from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.sink_check import accepts_history, encode_published_identity
+from node.execution.pipeline.transforms import ShardTransforms
 from plugins.capabilities import (
     AcceptsEncodedRows,
     CommitsSmallRuns,
@@ -32,7 +34,7 @@ from plugins.capabilities import (
     require_capability,
 )
 from plugins.snapshots import explain_other_snapshot
-from state.facts import StreamProfile, Totals
+from state.facts import BoundNames, StreamProfile, Totals
 
 MIN_STREAMS = 5
 """With fewer streams, sharing statements saves less than it takes to start the job."""
@@ -56,18 +58,34 @@ def check_copied_stream(plugins: JobPlugins, agreed: FixedPlan, shards: Sequence
         plugins.warn(warning)
 
 
-def _has_conditions(plugins: JobPlugins) -> bool:
-    """Check whether the task has something that only its shards apply, such as a transform or a rate limit."""
-    spec = plugins.spec
-    is_limited = (
-        spec.limit or spec.limits.rate or spec.limits.rate_key or spec.limits.timeout or plugins.job.min_records
-    )
-    return bool(is_limited) or plugins.byte_quota is not None or plugins.binder.is_needed
+def _has_limits(plugins: JobPlugins) -> bool:
+    """Check whether the task has a limit or an expectation that only its shards and its steward apply."""
+    limits = plugins.spec.limits
+    is_limited = plugins.spec.limit or limits.rate or limits.rate_key or limits.timeout or plugins.job.min_records
+    return bool(is_limited) or plugins.byte_quota is not None
 
 
-def _replaces_table(stream: JobPlugins) -> bool:
-    is_plain = stream.job.mode == "full" and stream.job.past is not None and not stream.spec.transform
-    return is_plain and stream.build_sink_context(0).mode == "replace"
+def _is_plain_stream(stream: JobPlugins) -> bool:
+    """Check that the run replaces the stream's table, and runs no code of the user, which may be slow."""
+    is_typed = all(stream.registry.get_transform(str(table["plugin"])).typed for table in stream.spec.transform)
+    is_full = stream.job.mode == "full" and stream.job.past is not None
+    return is_typed and is_full and stream.build_sink_context(0).mode == "replace"
+
+
+async def _transform_stream(plugins: JobPlugins, batch: Batch) -> Batch | None:
+    """Bind the task's names, and apply its transforms. None: a shard must do that, because it has more to report.
+
+    Raises Permanent for a name without a match, and for the first rejected record.
+    """
+    transforms = ShardTransforms(plugins)
+    if not transforms.needed:
+        return batch
+    if any(field.inferred for field in batch.schema.fields):  # see `protect_verbatim_fields`
+        return None
+    await transforms.open()
+    result = await transforms.transform_batch(batch, DeadLetters("", secrets=plugins.secret_values, keep=False))
+    await plugins.raise_held_alerts()
+    return None if result.dropped or any(transforms.new_fields.values()) else result
 
 
 async def _find_encoding(stream: JobPlugins) -> str:
@@ -94,11 +112,11 @@ class SmallStreamCopier:
     def is_possible(self, source: Source) -> bool:
         plugins = self._plugins
         is_capable = isinstance(source, ReadsSmallStreams) and find_group_sink(plugins) is not None
-        return is_capable and not _has_conditions(plugins)
+        return is_capable and not _has_limits(plugins)
 
     async def copy_streams(self, source: Source, streams: Sequence[JobPlugins]) -> None:
         """Copy the small ones among these streams. The sink stores one group while the source reads the next."""
-        self._streams = {stream.stream_name: stream for stream in streams if _replaces_table(stream)}
+        self._streams = {stream.stream_name: stream for stream in streams if _is_plain_stream(stream)}
         if len(self._streams) < MIN_STREAMS:
             return
         first = next(iter(self._streams.values()))
@@ -139,7 +157,8 @@ class SmallStreamCopier:
 
     def _build_context(self, source: Source, stream: JobPlugins, encoding: str) -> CollectContext:
         context = stream.build_collect_context(type(source), None)
-        return replace(context, request=replace(context.request, hints={**self._hints}), accepts_encoding=encoding)
+        request = replace(context.request, hints={**self._hints})
+        return replace(context, request=request, accepts_encoding="" if stream.spec.transform else encoding)
 
     async def _commit_group(self, group: Mapping[str, SmallStream]) -> None:
         sink_class = find_group_sink(self._plugins)
@@ -148,9 +167,10 @@ class SmallStreamCopier:
             runs: dict[SmallRun, str] = {}
             for name, stream in group.items():
                 with contextlib.suppress(CollectError):
-                    run = await self._prepare_run(self._streams[name], stream)
-                    stack.push_async_callback(run.sink.shutdown)
-                    runs[run] = name
+                    if (batch := await _transform_stream(self._streams[name], stream.batch)) is not None:
+                        run = await self._prepare_run(self._streams[name], stream, batch)
+                        stack.push_async_callback(run.sink.shutdown)
+                        runs[run] = name
             for run, stored in (await sink_class.commit_small_runs([*runs])).items():
                 name = runs[run]
                 plan = msgspec.convert(stored, FixedPlan | None)
@@ -159,16 +179,17 @@ class SmallStreamCopier:
                     self._record_profile(name, group[name])
                     check_copied_stream(self._plugins, plan, [group[name].shard])
 
-    async def _prepare_run(self, plugins: JobPlugins, stream: SmallStream) -> SmallRun:
+    async def _prepare_run(self, plugins: JobPlugins, stream: SmallStream, batch: Batch) -> SmallRun:
+        """`batch`: the records of the stream after its transforms."""
         return SmallRun(
             sink=await plugins.create_sink(0),
             context=plugins.build_sink_context(0, shard=stream.shard.key),
-            summary=plugins.build_summary(0, (stream.shard.key,), len(stream.batch.records)),
-            batch=stream.batch,
+            summary=plugins.build_summary(0, (stream.shard.key,), len(batch.records)),
+            batch=batch,
             needs_fingerprint=plugins.job.fingerprints and not plugins.spec.steps,
             accepts_history=functools.partial(accepts_history, plugins),
             build_identity=functools.partial(encode_published_identity, plugins, 0),
-            build_plan=lambda: msgspec.to_builtins(_build_plan(plugins, stream)),
+            build_plan=lambda: msgspec.to_builtins(_build_plan(plugins, stream, len(batch.records))),
         )
 
     def _record_profile(self, name: str, stream: SmallStream) -> None:
@@ -179,19 +200,27 @@ class SmallStreamCopier:
             self.profiles[name] = update_profile(None, sample, len(stream.batch.records) - len(sample))
 
 
-def _build_plan(plugins: JobPlugins, stream: SmallStream) -> FixedPlan:
+def _build_plan(plugins: JobPlugins, stream: SmallStream, written: int) -> FixedPlan:
     assert plugins.job.stream is not None
-    records = len(stream.batch.records)
+    read = len(stream.batch.records)
     while stream.changed:  # only now, because the sink may have decoded the rows
         (field, reason), count = stream.changed.popitem()
         plugins.count_changed_values(field, reason, count)
     notices = plugins.notices
     totals = Totals(
-        read=records,
-        written=records,
+        read=read,
+        written=written,
+        skipped=max(0, read - written),
         bytes=stream.batch.bytes,
         changed=notices.changed,
         schema_changes=notices.schema_changes,
         warnings=notices.warnings,
+        names=_select_names(plugins.binder.found, plugins.stream_name) or None,
     )
     return FixedPlan((stream.shard,), streams=(replace(plugins.job.stream, copied=totals),))
+
+
+def _select_names(names: BoundNames, stream: str) -> BoundNames:
+    """Return the names of one stream. They are stored with its rows, so that a lost report cannot unbind them."""
+    parts = (names.columns, names.bound, names.held_back)
+    return BoundNames(*({stream: part[stream]} if stream in part else {} for part in parts))

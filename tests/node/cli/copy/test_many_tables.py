@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.node.cli.copy.conftest import read_error, read_result
+from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
 MAX_STATEMENTS = 10
@@ -68,6 +68,25 @@ def test_a_group_leaves_what_shards_leave(postgresql: str) -> None:
     run_psql(grouped, "UPDATE parent SET id = 5")
     assert read_error(shop, grouped, code=2)[0] == "unconfirmed"
     assert run_psql(grouped, "TABLE parent") == ["5"]
+
+
+def test_a_group_masks_and_filters_rows_and_holds_back_new_columns(postgresql: str) -> None:
+    create = "CREATE TABLE t{} AS SELECT n, n || '@example.org' AS email FROM generate_series(1, 9) n"
+    shop = create_database(postgresql, "; ".join(map(create.format, range(6))))
+    copy = create_database(postgresql)
+    transform = 'transform=[{"plugin": "fields", "mask": {"email": "redact"}, "where": "n > 6"}]'
+    arguments = (shop, copy, "--set", transform)
+    assert read_result(*arguments).rows == 6 * 3
+    run_psql(
+        shop, "ALTER TABLE t0 ADD contact text; UPDATE t0 SET contact = email; ALTER TABLE t1 RENAME email TO mail"
+    )
+    done = run_copy(*arguments)
+    assert "contact" in done.stderr
+    assert "mask names 'email'" in done.stderr
+    assert run_psql(copy, SHARED_COMMITS) == ["2"]
+    rows = run_psql(copy, "; ".join(f"TABLE t{number}" for number in range(6)))
+    assert [row.partition("|")[0] for row in rows] == ["7", "8", "9"] * 6
+    assert "example.org" not in "".join(rows)
 
 
 def count_statements(server: str, tables: int) -> list[int]:
