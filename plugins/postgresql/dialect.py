@@ -11,7 +11,7 @@ import functools
 import hashlib
 import itertools
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
@@ -82,6 +82,8 @@ APPLICATION_NAME = "collect-node"
 LOCK_TIMEOUT = "55P03"
 NUL = b"\\u0000"
 """The character NUL in JSON."""
+SHORT_LOCK_WAIT = 0.1
+"""Seconds. The server ends a transaction of a deadlock only after `deadlock_timeout`, which is 1 s by default."""
 SWAP_WAIT = 1.0
 SWAP_POLLS = 20
 """Seconds for which a swap waits for readers, and how often it looks at them."""
@@ -270,6 +272,19 @@ class Postgresql(ServerDatabase):
             return
         async with self._ensure_transaction():
             await self._connection.execute(_number_placeholders(statement), *values)
+
+    @contextlib.contextmanager
+    def avoid_lock_waits(self) -> Iterator[None]:
+        usual = self._lock_wait
+        self._lock_wait = min(usual, SHORT_LOCK_WAIT)
+        try:
+            yield
+        except Retryable as error:
+            if error.code not in ("busy", "conflict"):
+                raise
+            raise Permanent(error.message, code=error.code) from error
+        finally:
+            self._lock_wait = usual
 
     @contextlib.asynccontextmanager
     async def queue_statements(self) -> AsyncIterator[None]:

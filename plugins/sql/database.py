@@ -434,6 +434,13 @@ class Database(abc.ABC):
     async def execute(self, statement: str, *values: Any) -> None:
         """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""
 
+    def avoid_lock_waits(self) -> contextlib.AbstractContextManager[None]:
+        """Let the transactions that begin in the block raise Permanent soon, instead of waiting for a lock.
+
+        A reader that waits while it has locked other tables could get the application's transaction into a deadlock.
+        """
+        return contextlib.nullcontext()
+
     def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
 

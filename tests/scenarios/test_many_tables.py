@@ -37,6 +37,13 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield mesh.nodes[0]
 
 
+def build_spec(source: ScratchDatabase, sink: ScratchDatabase) -> dict[str, Any]:
+    return {
+        "source": {"plugin": "sql", "url": source.url},
+        "sink": {"plugin": "sql", "url": sink.url, "table": "{stream}"},
+    }
+
+
 def run_for_all_tables(base: ScratchDatabase, statement: str) -> None:
     base.run(f"DO $$ BEGIN {'; '.join(map(statement.format, NAMES))}; END $$")
 
@@ -67,11 +74,7 @@ async def test_kills_between_and_during_groups_leave_exact_copies(postgresql: st
     source = ScratchDatabase(postgresql)
     sink = ScratchDatabase(postgresql)
     run_for_all_tables(source, "CREATE TABLE {} AS SELECT n, md5(random()::text) FROM generate_series(1, 20) n")
-    spec = {
-        "source": {"plugin": "sql", "url": source.url},
-        "sink": {"plugin": "sql", "url": sink.url, "table": "{stream}"},
-    }
-    task = (await submit_task(node, spec)).id
+    task = (await submit_task(node, build_spec(source, sink))).id
     assert await check_run(node, task, source, sink) == []
     assert sink.fetch_rows("SELECT count(DISTINCT xmin::text) FROM _collect._collect_targets") == [{"count": 3}]
     sink.run(HOLD)
@@ -100,11 +103,7 @@ async def test_all_groups_read_one_snapshot(postgresql: str, node: Node) -> None
     source = ScratchDatabase(postgresql)
     sink = ScratchDatabase(postgresql)
     run_for_all_tables(source, "CREATE TABLE {} AS SELECT 1 AS id, 1 AS version")
-    spec = {
-        "source": {"plugin": "sql", "url": source.url},
-        "sink": {"plugin": "sql", "url": sink.url, "table": "{stream}"},
-    }
-    task = (await submit_task(node, spec)).id
+    task = (await submit_task(node, build_spec(source, sink))).id
     await check_run(node, task, source, sink)
     sink.run(HOLD, HOLD_COMMIT.format(NAMES[0]))
     run_for_all_tables(source, "UPDATE {} SET version = 2")
@@ -118,3 +117,22 @@ async def test_all_groups_read_one_snapshot(postgresql: str, node: Node) -> None
     assert run is not None
     assert (run.state, [*run.warnings]) == ("succeeded", [])
     assert [row["version"] for row in sink.fetch_rows(ALL_ROWS)] == [2] * len(NAMES)
+
+
+async def test_a_group_never_gets_a_migration_into_a_deadlock(postgresql: str, node: Node) -> None:
+    """The migration locks two tables in the opposite order, and takes the second one while the run waits."""
+    source = ScratchDatabase(postgresql)
+    sink = ScratchDatabase(postgresql)
+    run_for_all_tables(source, "CREATE TABLE {} AS SELECT 1 AS id, 1 AS version")
+
+    async def list_long_waits() -> list[dict[str, Any]]:
+        return source.fetch_rows("SELECT 1 FROM pg_locks WHERE waitstart < now() - interval '1.2 s'")
+
+    with connect_session(source.url) as migration:
+        migration.run("BEGIN")
+        migration.run(f"LOCK TABLE {NAMES[1]}")
+        task = (await submit_task(node, build_spec(source, sink))).id
+        await wait_until(list_long_waits, "the run waits for longer than deadlock_timeout")
+        migration.run(f"LOCK TABLE {NAMES[0]}")
+        migration.run("COMMIT")
+    await check_run(node, task, source, sink)

@@ -114,16 +114,19 @@ def add_run(
     statuses = [status for status in task.streams if status.name and status.state not in ("skipped", "missing")]
     only = task.spec["source"].get("table") or task.spec["source"].get("collection") or ""
     runs = [(status.name, status.name, status.records, status.error) for status in statuses]
+    known = {(table.name, table.destination): table for table in result.tables}
+    changed_values = Counter(result.changed_values)
     for stream, name, records, error in runs or [("", only, task.run.records, None)]:
         place = places.get(stream, "")
-        table = next((known for known in result.tables if (known.name, known.destination) == (name, place)), None)
+        table = known.get((name, place))
         if table is None:
             result.tables.append(table := CopiedTable(name=name, destination=place))
         table.rows += 0 if error else records.written
         table.dead_letters += records.dead
         table.error = error and translate_message(error)
         changed = {f"{stream}: {reason}" if stream else reason: n for reason, n in records.changed_values.items()}
-        result.changed_values = dict(Counter(result.changed_values) + Counter(changed))
+        changed_values.update(changed)
+    result.changed_values = dict(+changed_values)
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
     result.warnings += task.run.warnings

@@ -1,8 +1,8 @@
 """Reads many small tables whole, while their run is planned. See `plugins.capabilities.ReadsSmallStreams`.
 
 Each table takes one statement, and comes from the snapshot of the run. PostgreSQL reads a group of tables in one
-transaction. A table is left out if it has more than one page of rows, or if anything about it needs a closer look.
-It is then planned and read by shards, which report any error.
+transaction. A table is left out if it has more than one page of rows, if it is locked, or if anything about it needs a
+closer look. It is then planned and read by shards, which report any error.
 """
 # ruff: noqa: S608 -- identifiers are quoted
 
@@ -43,7 +43,7 @@ async def describe_tables(db: Database, schema: str | None, names: Sequence[str]
     """Describe tables in groups. Leaves out those that are missing, or that cause an error."""
 
     async def describe_group(group: Sequence[str]) -> Mapping[str, TableSchema]:
-        async with db.transaction(read_only=True):
+        with db.avoid_lock_waits():
             return await db.describe_tables(schema, group)
 
     tables = dict[str, TableSchema]()
@@ -138,8 +138,9 @@ class SmallTableReader:
             yield
             return
         union = " UNION ALL ".join(f"SELECT 1 FROM {table.source}" for table in tables.values())
-        async with (await self.db.join_snapshot(snapshot_id, f"({union}) AS tables")).guard_page():
-            yield
+        with self.db.avoid_lock_waits():
+            async with (await self.db.join_snapshot(snapshot_id, f"({union}) AS tables")).guard_page():
+                yield
 
     async def _read_table(self, name: str, table: _ProbedTable) -> SmallStream | None:
         """Return None if the table is too large, or if a row cannot be read."""
