@@ -10,7 +10,6 @@ import asyncio
 import base64
 import contextlib
 import hashlib
-import json
 import logging
 import re
 import ssl
@@ -21,9 +20,10 @@ from typing import Any, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers, parse_exact_number, to_json
+from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.mysql import types as mysql_types
+from plugins.mysql_json import respell_numbers
 from plugins.snapshots import SnapshotLost
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
@@ -819,7 +819,7 @@ class Mysql(ServerDatabase):
             return [format(value, "f") if isinstance(value, Decimal) else value for value in values]
         values = serialize_values(column, values, classes)
         if column.kind == "json" and not self._mariadb:
-            _refuse_long_numbers(values)
+            return [text and respell_numbers(text) for text in values]
         return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
 
     def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
@@ -948,19 +948,6 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
 def _convert_flag(number: int) -> bool | int:
     """Read a `tinyint(1)` as a boolean, unless it holds another number than 0 or 1."""
     return bool(number) if number in (0, 1) else number
-
-
-def _refuse_long_numbers(documents: Sequence[str | None]) -> None:
-    """Raise ValueError if MySQL would round a number in these JSON texts. MariaDB keeps the text."""
-
-    def check_number(text: str) -> None:
-        is_integer = text.lstrip("-").isdigit()
-        if not -(2**63) <= int(text) < 2**64 if is_integer else isinstance(parse_exact_number(text), Decimal):
-            raise ValueError(f'MySQL would round the number {text[:40]}; name the type "text" in the sink\'s `types`')
-
-    for text in documents:
-        if text and has_long_numbers(text.encode()):
-            json.loads(text, parse_int=check_number, parse_float=check_number)
 
 
 def _format_utc_time(text: str) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type, types
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.values import build_converter, to_json_value
+from plugins.mysql_json import respell_numbers
 
 MAX_KEY_LENGTH = 250
 """Characters of all texts of a primary key. Firebird's smallest page allows 253."""
@@ -52,6 +53,9 @@ class _JsonAsText(sa.types.UserDefinedType[str]):
 
     def column_expression(self, colexpr: sa.ColumnElement[str]) -> sa.ColumnElement[str]:
         return sa.cast(colexpr, sa.UnicodeText())
+
+    def bind_processor(self, dialect: sa.Dialect) -> Callable[[str | None], str | None] | None:
+        return (lambda text: text and respell_numbers(text)) if get_system(dialect) == "mysql" else None
 
 
 _PORTABLE_TYPES: dict[str, Any] = {
@@ -167,6 +171,18 @@ def may_lose_digits(column: sa.Column[Any], dialect: sa.Dialect) -> bool:
     is_coarse = system in ("firebird", "mariadb", "mysql", "postgresql") or (system, name) in _COARSE_TIMES
     digits = getattr(column.type, "precision", None)
     return isinstance(column.type, sa.DateTime | sa.Time) and not is_coarse and (digits is None or digits > 6)
+
+
+def find_rounded_documents(column: Field, values: Sequence[Any]) -> dict[int, str]:
+    """Return the index and the reason of each value with a number that a JSON column of MySQL cannot hold."""
+    reasons = {}
+    if column.native == ("mysql", _JsonAsText.__name__):
+        for index, value in enumerate(values):
+            try:
+                respell_numbers(dump_value(value, column.type) or "")
+            except ValueError as error:
+                reasons[index] = f"{column.name}: {error}"
+    return reasons
 
 
 def is_multiple(value: dt.datetime | dt.time, microseconds: int) -> bool:

@@ -231,6 +231,7 @@ class Writer:
                     index for index, value in enumerate(converted) if value and not columns.is_multiple(value, step)
                 )
                 reasons |= dict.fromkeys(finer, f"{name}: its column holds only multiples of {step} microseconds")
+            reasons |= columns.find_rounded_documents(column, converted)
             if column.name in foreign and not column.nullable:
                 reasons |= {
                     index: f"{name}: its column is NOT NULL" for index, value in enumerate(converted) if value is None
