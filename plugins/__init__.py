@@ -35,6 +35,7 @@ Several plugins share these:
     selection  filters records by a range or a cursor, and counts those that it leaves out
     boundary   tracks the rows that have the same value as the cursor of an incremental run
     table_names  qualifies the names of tables with their schemas, and matches them against patterns
+    definitions  compares the views, indexes and column types of a copy with those of its source
     mysql_json  spells the numbers in JSON so that MySQL does not round them
     row_security  makes the rows that PostgreSQL would hide an error
     formats    parses dates and numbers that are not in the standard form

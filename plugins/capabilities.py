@@ -23,6 +23,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.data import SinkContent
+from plugins.definitions import Definitions
 
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 
@@ -183,6 +184,27 @@ class AcceptsEncodedRows(Capability):
         """The encoding of the `EncodedRows` that the sink takes; "" for none."""
 
 
+class ReadsDefinitions(Capability):
+    """A source or a sink has a catalogue, so a copy can name the views, indexes and types that it lacks."""
+
+    @abstractmethod
+    async def read_definitions(self) -> Definitions:
+        """Describe at least the tables that the options select. The statements do not grow with their number."""
+
+
+class OmitsTables(Capability):
+    """A source of several tables leaves some out. The results map names to reasons, and respect `exclude`."""
+
+    @abstractmethod
+    async def list_unreadable_tables(self) -> Mapping[str, str]:
+        """List the tables that the user may expect in the copy."""
+
+    @abstractmethod
+    async def list_extension_tables(self) -> Mapping[str, str]:
+        """List the tables that an extension of the database fills itself."""
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
+    ReadsDefinitions,
 )  # fmt: skip

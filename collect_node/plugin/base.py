@@ -266,10 +266,6 @@ class Source(Plugin[OptionsT]):
         """
         return False
 
-    async def list_omissions(self) -> list[str]:
-        """Describe data that the user may expect the source to read, but that it leaves out."""
-        return []
-
     def list_selector_matches(self) -> list[SelectorMatches]:
         """For `collect try`: tell what each selector of the options has found since `collect` was last called."""
         return []

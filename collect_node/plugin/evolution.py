@@ -447,15 +447,19 @@ class SchemaEvolution:
             except (ValueError, TypeError, LookupError, RecursionError) as error:
                 misfits[len(converted)] = str(error)
                 converted.append(value)
-        if own is None and not (column.name in self._overrides or column.name in self._fixed):
-            self._count_other_kinds(column, values, converted)
+        if own is None and column.name not in self._overrides:
+            if column.type.kind == "text":
+                blobs = sum(type(value) is bytes for value in values)
+                self._count_changed_values(column, "a binary value was stored as Base64 text", blobs)
+            if column.name not in self._fixed:
+                self._count_other_kinds(column, values, converted)
         return converted, misfits
 
     def _count_other_kinds(self, column: Field, values: list[Any], converted: list[Any]) -> None:
         """Count the values that an inferred column has turned into its own kind. A CSV file has only texts."""
         classes = Counter(map(type, values))
         if column.type.kind == "text":
-            others = sum(count for kind, count in classes.items() if not issubclass(kind, str | None))
+            others = sum(count for kind, count in classes.items() if not issubclass(kind, str | bytes | None))
             self._count_changed_values(column, "a value that is not text was stored as text", others)
         elif column.type.kind == "boolean":
             others = (classes[int] + classes[str]) * bool(classes[bool])  # SQLite has only 0 and 1

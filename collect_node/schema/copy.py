@@ -38,6 +38,9 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `rows`: the rows that were written, including those of an interrupted call that this one has continued.
     - `dead_letters`: the number of rejected rows. `dead_letters_file` is a JSON Lines file that lists them.
     - `changed_values`: counts, by field and reason, of the values that could not be stored exactly.
+    - `left_out`: the objects of the source database that the destination lacks, by kind, such as
+      `{"view": ["totals"], "index": ["users(name)"]}`.
+    - `replaced_types`: the columns that are stored as another type, such as `{"citext as text": ["users.handle"]}`.
     - `resumed`: the call has continued an interrupted copy.
     - `overlaps`: `rows` may include rows that an earlier call has copied. An incremental copy into a database reads
       the rows with the last cursor value again.
@@ -53,6 +56,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
     dead_letters: int = 0
     dead_letters_file: str | None = None
     changed_values: dict[str, int] = {}
+    left_out: dict[str, list[str]] = {}
+    replaced_types: dict[str, list[str]] = {}
     warnings: list[str] = []
     resumed: bool = False
     error: CopyFailure | None = None

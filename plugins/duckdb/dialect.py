@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent, types
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import build_converter, has_python_form
+from plugins.definitions import Definitions
 from plugins.duckdb import types as duckdb_types
+from plugins.duckdb.definitions import read_definitions
 from plugins.duckdb.file import quote_text
 from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
 from plugins.sql.database import (
@@ -193,6 +195,9 @@ class Duckdb(Database):
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self, self._session, schema, table)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")

@@ -3,6 +3,7 @@
     system         describes its URLs to commands, connections and the web page
     dialect        implements `plugins.sql.database` with asyncmy
     types          maps their types to ours, and back
+    definitions    reads the columns, views, indexes and constraints of all tables at once
 
     changes        the source `mysql-changes`
     server         checks the settings of the server

@@ -22,7 +22,9 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
+from plugins.definitions import Definitions
 from plugins.mysql import types as mysql_types
+from plugins.mysql.definitions import read_definitions
 from plugins.mysql_json import respell_numbers
 from plugins.snapshots import SnapshotLost
 from plugins.sql.coercion import ValueCheck, build_fraction_check
@@ -591,6 +593,9 @@ class Mysql(ServerDatabase):
             f"WHERE data_length > 0 AND table_schema = coalesce({PLACEHOLDER}, DATABASE())"
         )
         return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self, schema, table, is_mariadb=self._mariadb)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         values = ", ".join(f"COALESCE(CRC32({column.quoted}), -1)" for column in columns)

@@ -3,6 +3,7 @@
     system       describes its URLs to commands, connections and the web page
     dialect      implements `plugins.sql.database` with asyncpg
     types        maps PostgreSQL's types to ours, and back
+    definitions  reads the columns, views, indexes and constraints of all tables at once
     values       decodes values; wire: reads type modifiers
     pages, copy  read and write rows through COPY
     survey       lists the tables of all schemas

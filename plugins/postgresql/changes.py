@@ -25,6 +25,7 @@ from collect_node.plugin import CollectContext, CollectError, Permanent, PluginC
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.definitions import describe_omitted_tables
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
@@ -201,6 +202,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
         if self.options.temporary_slot:
             position = None
+        if position is None and (omitted := await self.list_extension_tables()):
+            self.context.report_schema_change(describe_omitted_tables(omitted))
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:
             await self._withdraw_unsafe_tables(db, slot)  # first, because the checks below may end the run

@@ -21,10 +21,12 @@ from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
 from plugins import row_security
+from plugins.definitions import Definitions
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import types as postgresql_types
 from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
+from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
@@ -501,6 +503,9 @@ class Postgresql(ServerDatabase):
         """Even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
         if not await self.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
             await super().ensure_state_schema()
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self, schema, table)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")

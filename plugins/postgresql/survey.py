@@ -23,8 +23,8 @@ async def survey_tables(db: Database, *, with_extensions: bool) -> TableSurvey:
                 survey.tables[name] = None
             elif is_readable:
                 survey.tables[name] = rows
-            elif schema not in survey.unreadable_schemas:
-                survey.unreadable_schemas.append(schema)
+            else:
+                survey.unreadable_schemas.setdefault(schema, []).append(name)
         tests = ", ".join(f"EXISTS (SELECT FROM {source})" for _, source in declared.values())
         [[filled]] = await db.fetch_rows(f"SELECT ARRAY[{tests}]") if declared else [[()]]
     for (name, (extension, source)), has_rows in zip(declared.items(), filled, strict=True):

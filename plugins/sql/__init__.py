@@ -7,6 +7,7 @@
     pool         keeps connections to servers open for the next task
     url          parses the URL of a database, and finds its dialect
     identity     finds out whether two addresses name the same database
+    catalog      builds the definitions of a database from its catalogue, for the report of a copy
     state_place  decides in which schema the sink keeps its state tables
     database     the interface that source and sink use
     server       deadlines and keepalive for the connections to servers

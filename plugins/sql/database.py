@@ -18,6 +18,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
+from plugins.definitions import Definitions
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.table_names import ALL_SCHEMAS, qualify_name, split_name
 
@@ -177,12 +178,21 @@ class TableSurvey(msgspec.Struct, kw_only=True):
 
     `tables`: those to copy, with their estimated row counts. `extension_tables`: for each extension, its tables. They
     are left out, unless `user_rows` has a subquery that selects the rows which the user has added.
+    `unreadable_schemas`: the tables of each; they are left out too.
     """
 
     tables: dict[str, int | None] = {}
     user_rows: dict[str, str] = {}
     extension_tables: dict[str, list[str]] = {}
-    unreadable_schemas: list[str] = []
+    unreadable_schemas: dict[str, list[str]] = {}
+
+    def explain_unreadable_tables(self) -> dict[str, str]:
+        schemas = self.unreadable_schemas.items()
+        return {name: f"the user may not read the schema {schema}" for schema, names in schemas for name in names}
+
+    def explain_extension_tables(self) -> dict[str, str]:
+        extensions = self.extension_tables.items()
+        return {name: f"rows of the extension {extension}" for extension, names in extensions for name in names}
 
 
 class TableChange(NamedTuple):
@@ -543,6 +553,13 @@ class Database(abc.ABC):
     async def list_unreadable_tables(self, schema: str | None) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
         """List the tables that `list_tables` leaves out because their rows cannot be read, each with the reason."""
         return {}
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:  # noqa: ARG002 -- for subclasses
+        """Describe one table, or all that a schema holds, with a fixed number of statements. Default: nothing is known.
+
+        A missing schema or table has no definitions.
+        """
+        return Definitions()
 
     async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
         """List the tables of all schemas, without the sink's own. Only a dialect with a `default_schema` has it.

@@ -25,6 +25,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
+from plugins.definitions import Definitions
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -46,6 +47,7 @@ from plugins.sql.database import (
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import serialize_values, to_base64
 from plugins.sqlite import types as sqlite_types
+from plugins.sqlite.definitions import read_definitions
 from plugins.sqlite.virtual_tables import VirtualTable, is_prepared_by_module, parse_virtual_table
 
 T = TypeVar("T")
@@ -269,6 +271,9 @@ class Sqlite(Database):
     async def _list_virtual_tables(self) -> list[VirtualTable]:
         rows = await self.fetch_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table' AND rootpage = 0")
         return [table for name, definition in rows if (table := parse_virtual_table(name, definition))]
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self, table)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         def digest_rows(db: sqlite3.Connection) -> str:

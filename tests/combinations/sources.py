@@ -126,7 +126,8 @@ class ServerTable(SourceTable):
 
     def locate_table(self) -> dict[str, Any]:
         schema = "public" if self._is_postgresql else self._db.name
-        selection = {"schema": schema} if self._setup.reads_all_tables else {"table": TABLE}
+        whole = {} if self._setup.has_key else {"schema": schema}  # without it, all schemas are read
+        selection = whole if self._setup.reads_all_tables else {"table": TABLE}
         return {"plugin": self._plugin, "url": self._db.url, **selection}
 
     def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:

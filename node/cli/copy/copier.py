@@ -39,12 +39,14 @@ from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.execution.jobs.omissions import OmissionsJob
 from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.streams import bind_transform, list_all_transforms
 from node.systems import find_table_option
+from plugins.capabilities import ReadsDefinitions
 from plugins.registry import Registry
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
@@ -158,6 +160,7 @@ class Copier:
         self._keeps_state |= (self._compares_runs or self._hides_fields) and (had_state or not code)
         self._run = self._run if code else ""
         self._finish_run(task, code)
+        await self._note_differences(task)
 
     # ---- before the run
 
@@ -417,7 +420,10 @@ class Copier:
                         await self._node.write_commands(self._abandon_open_run())
                         self._is_abandoned = True
                     raise fatal
-                await wait_for_change(self._node.changed, POLL_INTERVAL)
+                await self._wait_for_progress(task)
+
+    async def _wait_for_progress(self, task: Task) -> None:  # noqa: ARG002 -- for subclasses
+        await wait_for_change(self._node.changed, POLL_INTERVAL)
 
     def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
         if problem := self._node.health.explain_disk_problem():
@@ -450,6 +456,26 @@ class Copier:
         self._deliver_files(is_empty=self._check_empty_file(task))
         self._has_written_rows |= bool(task.run and task.run.records.written)
         add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
+
+    async def _note_differences(self, task: Task) -> None:
+        """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""
+        spec = self._job.task.spec
+        if not issubclass(self._registry.get_source(spec.source["plugin"]), ReadsDefinitions):
+            return
+        failed = {stream.name for stream in task.streams if stream.error}
+        copied = {
+            stream.name: [str(sink.table.get("table") or "") for sink in stream.sinks]
+            for stream in self._streams
+            if stream.name not in failed
+        }
+        report = await self._node.inspect_task(OmissionsJob(copied))
+        if report.state != "done":
+            self.result.warnings.append(f"the views, indexes and types that the copy lacks are unknown: {report.error}")
+            return
+        differences = OmissionsJob.read_result(report)
+        is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
+        self.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
+        self.result.replaced_types = differences.replaced_types
 
     def _check_empty_file(self, task: Task) -> bool:
         """Check whether a single file has no rows. Raises CopyFailed if it must not replace its target.

@@ -16,8 +16,8 @@ from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
 from node.cli.copy.private_node import PrivateNode
-from node.cli.copy.report import ProgressBars, describe_sink
-from node.cli.failures import UsageError
+from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
+from node.cli.failures import UsageError, sanitize_text
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.spec.addresses import reads_all_schemas
@@ -69,9 +69,9 @@ class FollowDisplay(ProgressBars):
         self._deliver_files()
         written = task.run.records.written if task.run else 0
         for text in self._node.alerts[self._alerts :]:
-            self._print_event(f"warning: {text}")
+            self.print_event(f"warning: {text}")
         if retried and retried != self._retried:
-            self._print_event(f"retrying: {retried}")
+            self.print_event(f"retrying: {retried}")
         self._alerts = len(self._node.alerts)
         self._retried = retried
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
@@ -94,29 +94,29 @@ class FollowDisplay(ProgressBars):
                 "the replication slot stays, and the server keeps its log until the next call, which can fill its "
                 f"disk. When you no longer need the copy, run this in the source: {self._format_drop(slot)};"
             )
-            self._print_event(f"warning: {self.slot_warning}")
+            self.print_event(f"warning: {self.slot_warning}")
 
     def _report_loads(self, written: int) -> None:
         tables = self.position.tables
         loading = {name for name, state in tables.items() if state.load}
         stopped = {name for name, state in tables.items() if state.status == "stopped"}
         for name in sorted(stopped - self._stopped):
-            self._print_event(f"Stopped {name}. The other tables continue.")
+            self.print_event(f"Stopped {name}. The other tables continue.")
         if self.loaded is not None:
             for name in sorted(loading - self._loading):
-                self._print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
+                self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
             for name in sorted(self._loading - loading):
                 if name in tables and tables[name].live:
-                    self._print_event(f"Loaded {name}")
+                    self.print_event(f"Loaded {name}")
         elif not loading:
             self.loaded = written
             is_new = self._loading or not self._continues
             done = f"The first load is done: {written:,} rows" if is_new else "Continuing where the last call ended"
-            self._print_event(f"{done}. Following changes; press Ctrl-C to stop.")
+            self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
         self._loading = loading
         self._stopped = stopped
 
-    def _print_event(self, text: str) -> None:
+    def print_event(self, text: str) -> None:
         print("\r\x1b[K" * self._is_terminal + translate_message(text), file=sys.stderr, flush=True)
 
     def _print_status(self, text: str) -> None:
@@ -125,13 +125,14 @@ class FollowDisplay(ProgressBars):
                 print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
         elif text and time.monotonic() - self._status_at >= STATUS_SECONDS:
             self._status_at = time.monotonic()
-            self._print_event(text)
+            self.print_event(text)
 
 
 class Follower(Copier):
     """A signal after the first load is the normal end. With a temporary slot, each call starts over."""
 
     _display: FollowDisplay | None = None
+    _has_compared = False
 
     async def copy(self) -> None:
         try:
@@ -176,6 +177,15 @@ class Follower(Copier):
         await super()._prepare_run()
         for warning in self.result.warnings:
             print(f"warning: {translate_message(warning)}", file=sys.stderr)
+
+    async def _wait_for_progress(self, task: Task) -> None:
+        """Compare the definitions after the first load, because the node has stopped when a signal ends the copy."""
+        if self._display and self._display.loaded is not None and not self._has_compared:
+            self._has_compared = True
+            await self._note_differences(task)
+            for line in describe_differences(self.result):
+                self._display.print_event(sanitize_text(line))
+        await super()._wait_for_progress(task)
 
     def _create_display(self) -> FollowDisplay:
         source = self._job.task.spec.source

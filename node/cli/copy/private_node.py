@@ -27,6 +27,7 @@ from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.jobs.inspection import InspectJob
+from node.execution.jobs.omissions import OmissionsJob
 from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
 from node.local_node import LocalNode
@@ -173,9 +174,10 @@ class PrivateNode(LocalNode):
     def open_task(self) -> TaskReader:
         return self._store.open_task(self._task_id)
 
-    async def inspect_task(self, call: InspectJob) -> JobReport:
-        """Run `node.execution.jobs.inspection` in a worker. The run then finds that worker with its plugins loaded."""
-        job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, "inspect"))
+    async def inspect_task(self, call: InspectJob | OmissionsJob) -> JobReport:
+        """Run the job in a worker. A later run then finds that worker with its plugins loaded."""
+        kind = "inspect" if isinstance(call, InspectJob) else "omissions"
+        job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, kind))
         return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 
     async def submit_task(self) -> None:

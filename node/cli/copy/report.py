@@ -4,7 +4,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, get_args
 
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
@@ -12,6 +12,7 @@ from node.cli.copy.files import shorten_paths
 from node.cli.copy.messages import translate_message
 from node.cli.failures import sanitize_text
 from plugins.caller import CALLER
+from plugins.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
 from plugins.table_names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 MAX_REASONS = 3
 """Reasons for dead letters that the summary names."""
+MAX_TYPES = 8
+"""Replaced types that the summary names."""
 MAX_BARS = 20
 """With more tables, only the running ones have a bar."""
 
@@ -124,12 +127,15 @@ def add_run(
         table.rows += 0 if error else records.written
         table.dead_letters += records.dead
         table.error = error and translate_message(error)
-        changed = {f"{stream}: {reason}" if stream else reason: n for reason, n in records.changed_values.items()}
+        changed = {
+            f"{stream}: {reason.removeprefix(f'{stream}.')}" if stream else reason: count
+            for reason, count in records.changed_values.items()
+        }
         changed_values.update(changed)
     result.changed_values = dict(+changed_values)
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
-    result.warnings += task.run.warnings
+    result.warnings += [text for text in task.run.warnings if text not in result.warnings]
     result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
     result.warnings += [
         f"{status.name or only}: {text}"
@@ -147,6 +153,19 @@ def add_run(
 
 def _count_rows(count: int) -> str:
     return f"{count:,} row{'s' * (count != 1)}"
+
+
+def describe_differences(result: CopyResult) -> list[str]:
+    """Return one line for the objects that were left out, and one for the replaced types. Neither is a warning."""
+    objects = []
+    for kind in get_args(ObjectKind):
+        if names := result.left_out.get(kind):
+            plural = "es" if kind.endswith("index") else "s"
+            examples = f" ({abbreviate_names(names)})" if kind in (*STANDALONE_KINDS, "primary key") else ""
+            objects.append(f"{len(names):,} {kind}{plural * (len(names) != 1)}{examples}")
+    changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
+    lines = [f"Left out: {', '.join(objects)}"] if objects else []
+    return lines + ([f"Stored as another type: {abbreviate_names(changes, MAX_TYPES)}"] if changes else [])
 
 
 def print_summary(result: CopyResult) -> None:
@@ -185,6 +204,7 @@ def print_summary(result: CopyResult) -> None:
         lines.append(
             f"Copied {_count_rows(result.rows)}{several} to {result.destination} in {result.seconds:.1f} s{resumed}"
         )
+    lines += describe_differences(result)
     if result.error:
         lines += f"error: {result.error.message}".split("\n")
     print("\n".join(map(sanitize_text, lines)), file=sys.stderr)

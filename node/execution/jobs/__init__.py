@@ -4,6 +4,7 @@
     bundle             runs many small jobs of one shape, without a pipeline for each
     trial              reads the first records of a source, without a sink
     inspection         looks at the streams of a source and at their destinations, before a copy
+    omissions          finds the tables, views, indexes and types that a copy lacks
     diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair

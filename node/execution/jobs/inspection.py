@@ -12,6 +12,7 @@ from node.execution.host.job_calls import JobCall
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
+from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.small_streams import MIN_STREAMS, find_group_sink
 from node.execution.pipeline.sink_check import (
@@ -102,7 +103,6 @@ class TaskInspector:
             if not str(self._plugins.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 await source.check_connection()
             streams = await self._list_streams(source)
-            warnings = await source.list_omissions()
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
         finally:
@@ -115,7 +115,7 @@ class TaskInspector:
                 await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))
             ]
             inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
-        return Inspection(inspected, [*warnings, *self._plugins.notices.warnings])
+        return Inspection(inspected, [*self._plugins.notices.warnings])
 
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
@@ -159,6 +159,7 @@ class TaskInspector:
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
         try:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
+            warnings = [*preview.warnings, *await list_omission_warnings(plugins, source)]
         finally:
             await source.shutdown()
         shared = await self._inspect_sink(plugins, 0)
@@ -166,7 +167,7 @@ class TaskInspector:
         table = locate_change_sink(plugins.spec, shared.table, plugins.registry)
         is_folder = not changes.interleaves_tables
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
-            return Inspection([InspectedStream(name="", sinks=[shared])], list(preview.warnings))
+            return Inspection([InspectedStream(name="", sinks=[shared])], warnings)
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             narrowed = plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec)))
@@ -174,7 +175,7 @@ class TaskInspector:
             history = own.content.history if is_folder else shared.content.history
             sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
             streams.append(InspectedStream(name=name, sinks=[sink]))
-        return Inspection(streams, list(preview.warnings))
+        return Inspection(streams, warnings)
 
     async def _list_streams(self, source: Source) -> list[JobPlugins]:
         plugins = self._plugins

@@ -3,8 +3,9 @@
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
-"log-retention" asks how long a server keeps its log, and "inspect" describes the destinations. "receive" stores what a
-site delivers, and "serve" runs a sink for a job on another node. These belong to no run; see `job_calls`.
+"log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
+they lack. "receive" stores what a site delivers, and "serve" runs a sink for a job on another node. These belong to no
+run; see `job_calls`.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -44,6 +45,7 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.inspection import TaskInspector
+from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
@@ -165,6 +167,8 @@ class JobRun:
                     return _describe_result(await inspector.inspect())
                 finally:
                     self._step = inspector.step
+            case "omissions":
+                return _describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
             case "receive":
                 from node.execution.jobs.receiver import DeliveryReceiver
 

@@ -36,6 +36,7 @@ from node.core.protocol.streams import narrow_job
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
 from node.execution.pipeline.rewinds import check_rewind
@@ -99,6 +100,7 @@ class RunPlanner:
                 await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
                 plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
                 plan = await self._plan_shards(source, plugins or self._plugins)
+            await self._control.wait_interruptibly(lambda: report_omitted_tables(self._plugins, source))
         finally:
             await source.shutdown()
         check_plan_size(plan.shards)

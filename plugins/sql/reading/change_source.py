@@ -21,11 +21,14 @@ from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.values import to_json_value
+from plugins.capabilities import OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource
+from plugins.definitions import Definitions
+from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
-from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, match_keys
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey, match_keys
 from plugins.sql.reading import relation, scan
 from plugins.sql.reading.batches import estimate_bytes
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
@@ -76,7 +79,7 @@ class SqlChangesOptions(SqlOptions):
 OptionsT = TypeVar("OptionsT", bound=SqlChangesOptions)
 
 
-class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
+class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, OmitsTables):
     """Reads the tables of a database whose log a subclass follows."""
 
     declares_fields = True
@@ -145,6 +148,28 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
     async def list_all_streams(self) -> list[str]:
         async with self.borrow_connection() as db:
             return [*await db.list_tables(self.options.schema)]
+
+    async def list_unreadable_tables(self) -> dict[str, str]:
+        reasons = (await self._survey_tables()).explain_unreadable_tables()
+        return {name: reason for name, reason in reasons.items() if self.selects_table(name)}
+
+    async def list_extension_tables(self) -> dict[str, str]:
+        reasons = (await self._survey_tables()).explain_extension_tables()
+        return {name: reason for name, reason in reasons.items() if self.selects_table(name)}
+
+    async def _survey_tables(self) -> TableSurvey:
+        if self.options.table or self.options.schema != ALL_SCHEMAS:
+            return TableSurvey()
+        async with self.borrow_connection() as db:
+            survey: TableSurvey = await db.survey_tables(with_extensions=False)
+        return survey
+
+    async def read_definitions(self) -> Definitions:
+        async with self.borrow_connection() as db:
+            table = self.options.table or None
+            return await read_selected_definitions(
+                db, self.options.schema, table, lambda name: not self.selects_table(name)
+            )
 
     async def require_named_tables(self, db: Database) -> None:
         """Raise Permanent if the options name a table that does not exist."""

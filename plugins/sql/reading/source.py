@@ -39,9 +39,11 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
-from plugins.capabilities import ReadsSmallStreams, SmallStream
+from plugins.capabilities import OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
+from plugins.definitions import Definitions
 from plugins.row_security import HIDDEN_ROWS
 from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
+from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
 from plugins.sql.reading import relation, small_tables
@@ -126,7 +128,7 @@ class SqlSourceOptions(SqlTableOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams):
+class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDefinitions, OmitsTables):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     declares_fields = True
@@ -221,18 +223,33 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams):
     async def list_all_streams(self) -> list[str]:
         return [*await self._list_tables()]
 
-    async def list_omissions(self) -> list[str]:
-        if not self.options.is_whole_schema:
-            return []
-        if unreadable := await (await self._ensure_connected()).list_unreadable_tables(self.options.schema):
-            names = [f"{name} ({why})" for name, why in unreadable.items() if not self.options.excludes_table(name)]
-            return [f"tables left out: {', '.join(names)}"] if names else []
-        if self.options.schema != ALL_SCHEMAS:
-            return []
-        survey = self._survey or await (await self._ensure_connected()).survey_tables()
-        return [
-            f"the schema {name} is left out, because the user may not read it" for name in survey.unreadable_schemas
-        ]
+    async def list_unreadable_tables(self) -> dict[str, str]:
+        options = self.options
+        if not options.is_whole_schema:
+            return {}
+        if options.schema == ALL_SCHEMAS:
+            reasons: Mapping[str, str] = (await self._survey_tables()).explain_unreadable_tables()
+        else:
+            reasons = await (await self._ensure_connected()).list_unreadable_tables(options.schema)
+        return {name: reason for name, reason in reasons.items() if not options.excludes_table(name)}
+
+    async def list_extension_tables(self) -> dict[str, str]:
+        if not (self.options.is_whole_schema and self.options.schema == ALL_SCHEMAS):
+            return {}
+        reasons = (await self._survey_tables()).explain_extension_tables()
+        return {name: reason for name, reason in reasons.items() if not self.options.excludes_table(name)}
+
+    async def _survey_tables(self) -> TableSurvey:
+        self._survey = self._survey or await (await self._ensure_connected()).survey_tables()
+        return self._survey
+
+    async def read_definitions(self) -> Definitions:
+        options = self.options
+        if options.query is not None:
+            (query,) = await self._describe_relations()
+            return Definitions({"": [*query.schema.fields]})
+        db = await self._ensure_connected()
+        return await read_selected_definitions(db, options.schema, options.table, options.excludes_table)
 
     async def describe_stream(self, name: str) -> Stream:
         if self.options.is_whole_schema and not name:
@@ -442,8 +459,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams):
         table = await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
         if self.options.schema != ALL_SCHEMAS:
             return table
-        self._survey = self._survey or await db.survey_tables()
-        subquery = self._survey.user_rows.get(name)
+        subquery = (await self._survey_tables()).user_rows.get(name)
         return msgspec.structs.replace(table, source=f"{subquery} AS {ALIAS}") if subquery else table
 
     async def _describe_shard_relation(self, context: CollectContext) -> Relation:

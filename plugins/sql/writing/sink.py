@@ -61,9 +61,12 @@ from plugins.capabilities import (
     CommitsSmallRuns,
     HasReferences,
     InspectedTable,
+    ReadsDefinitions,
     RunsSql,
     SmallRun,
 )
+from plugins.definitions import Definitions
+from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
     OPERATIONAL_OPTIONS,
     SqlTableOptions,
@@ -169,6 +172,7 @@ class SqlSink(
     CommitsFirstRun,
     CommitsSmallRuns,
     AcceptsEncodedRows,
+    ReadsDefinitions,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
@@ -398,6 +402,14 @@ class SqlSink(
         exists = await self._schemas.describe_table(self.options.table) is not None
         keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False) if exists else ()
         return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
+
+    async def read_definitions(self) -> Definitions:
+        table = None if "{stream}" in self.options.table else self.options.table
+        db = await connect_database(self.context)
+        try:
+            return await read_selected_definitions(db, self.options.schema, table)
+        finally:
+            await db.close()
 
     async def read_content(self, task: str) -> SinkContent:
         schema = self.options.schema

@@ -109,5 +109,10 @@ def test_only_the_users_rows_of_an_extension_are_copied(postgresql: str) -> None
     copy = create_database(postgresql)
     result = read_result(source, copy)
     assert [(table.name, table.rows) for table in result.tables] == [("places", 1), ("geo.systems", 1500)]
+    assert result.left_out == {"extension table": ["geo.fixed", "geo.systems", "geo.unused"]}
+    assert [text.partition(";")[0] for text in result.warnings] == [
+        "tables left out: hr.pay (the user may not read the schema hr)"
+    ]
+    assert not read_result(source, copy, "--set", 'source.exclude=["hr.*"]').warnings
     assert run_psql(copy, "SELECT count(*) FROM geo.systems WHERE id % 2 = 0") == ["1500"]
     assert run_diff(source, copy).returncode == 0

@@ -1,0 +1,107 @@
+"""Finds what a copy lacks: the tables that its source leaves out, and the definitions that its sinks do not have.
+
+The definitions are compared after a run, when the sinks show the columns that they really have. So nothing is named
+that the user has prepared in the destination. Each end is asked once, however many tables it has.
+"""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+from collect_node.plugin import Source
+from node.execution.host.job_calls import JobCall
+from node.execution.host.plugins import JobPlugins
+from node.spec.streams import merge_stream_rules
+from node.systems import find_table_option
+from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
+from plugins.definitions import (
+    STANDALONE_KINDS,
+    CopiedPlace,
+    Definitions,
+    Differences,
+    compare_definitions,
+    describe_omitted_tables,
+)
+
+
+class OmissionsJob(JobCall[Differences]):
+    """The kind "omissions". `copied`: each stream that has arrived -> its table in each sink; "" if that has none."""
+
+    copied: dict[str, list[str]]
+
+
+async def list_omission_warnings(plugins: JobPlugins, source: Source) -> list[str]:
+    """Warn of the tables that the task selects, and that its source cannot read."""
+    if not isinstance(source, OmitsTables):
+        return []
+    reasons = _select_tables(plugins, await source.list_unreadable_tables())
+    remedy = "if you do not need them, add them to the source's option `exclude`"
+    return [f"{describe_omitted_tables(reasons)}; {remedy}"] if reasons else []
+
+
+async def report_omitted_tables(plugins: JobPlugins, source: Source) -> None:
+    """Every run warns of unreadable tables. Only the first names those that are left out by design."""
+    for warning in await list_omission_warnings(plugins, source):
+        plugins.warn(warning)
+    if isinstance(source, OmitsTables) and not (plugins.job.stream_states or source.captures_changes):
+        reasons = _select_tables(plugins, await source.list_extension_tables())
+        if reasons:
+            plugins.report_schema_change(describe_omitted_tables(reasons))
+
+
+def _select_tables(plugins: JobPlugins, reasons: Mapping[str, str]) -> dict[str, str]:
+    return {name: reason for name, reason in reasons.items() if not merge_stream_rules(plugins.spec, name).skip}
+
+
+async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differences:
+    """Compare the definitions of the source with those of each sink."""
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback((source := await plugins.create_source()).shutdown)
+        ends: list[Any] = [require_capability(source, ReadsDefinitions)]
+        for index in range(len(plugins.spec.sink)):
+            is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
+            ends.append(await plugins.create_sink(index) if is_database else None)
+            if is_database:
+                stack.push_async_callback(ends[-1].shutdown)
+        results = await asyncio.gather(*map(_read_definitions, ends), return_exceptions=True)
+    definitions = []
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+        definitions.append(result)
+    original = definitions[0]
+    original.objects = [
+        item
+        for item in original.objects
+        if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.spec, item.table).skip
+    ]
+    total = Differences()
+    for index, stored in enumerate(definitions[1:]):
+        differences = compare_definitions(original, stored, _locate_copies(plugins, call, index))
+        _merge_names(total.left_out, differences.left_out)
+        _merge_names(total.replaced_types, differences.replaced_types)
+    return total
+
+
+async def _read_definitions(plugin: ReadsDefinitions | None) -> Definitions:
+    return await plugin.read_definitions() if plugin else Definitions()
+
+
+def _locate_copies(plugins: JobPlugins, call: OmissionsJob, index: int) -> dict[str, CopiedPlace]:
+    """A task with a single stream has the table that its source names, or "" for a query."""
+    sink, options = plugins.read_sink_options(index)
+    source = plugins.spec.source
+    only = source.get(find_table_option(source["plugin"]) or "table") or ""
+    choose_column = functools.partial(sink.choose_column, options)
+    overrides = plugins.spec.sink[index].get("types") or {}
+    return {
+        stream or only: CopiedPlace(tables[index], choose_column, overrides) for stream, tables in call.copied.items()
+    }
+
+
+def _merge_names(total: dict[str, list[str]], more: Mapping[str, list[str]]) -> None:
+    for key, names in more.items():
+        known = set(total.get(key, ()))
+        total[key] = sorted([*total.get(key, ()), *(name for name in names if name not in known)])

@@ -1,0 +1,143 @@
+"""What a database holds besides rows, and how a copy differs from its source in that.
+
+A copy has the rows, the column types and the primary key of each table. `compare_definitions` finds the rest: the
+objects that the destination lacks, and the columns that it stores as another type.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from collect_node.plugin import types
+from collect_node.plugin.types import Field, Type
+
+ObjectKind = Literal[
+    "view", "foreign table", "extension table", "function", "primary key", "unique index", "index", "foreign key",
+    "default", "generation expression", "check constraint", "trigger", "partition key",
+]  # fmt: skip
+"""In the order of the report. A default includes a sequence that fills the column."""
+STANDALONE_KINDS = ("view", "foreign table", "extension table", "function")
+"""These have a name of their own. All others are parts of a table."""
+MAX_NAMES = 3
+"""Names that a message gives as examples."""
+
+_PLAIN_TYPE = re.compile(r"(tiny|medium|long|n?var|n|bp)?(char|text|[bc]lob|binary)|character( varying)?|bytea")
+"""The native types of text and bytes that mean nothing more. Others, such as `inet`, have their own operators."""
+_SPECIAL_NUMBERS = ("money", "year", "bit")
+_ARGUMENTS = re.compile(r"\(.*\)| COLLATE .*", re.DOTALL)
+
+
+class DatabaseObject(NamedTuple):
+    """`table`: the table that it is a part of, or its own name. `columns`: their names with commas, if it has some."""
+
+    kind: ObjectKind
+    table: str
+    columns: str = ""
+
+
+class Definitions(msgspec.Struct):
+    """The `columns` of each table, and the other `objects`. Tables are named as the streams of a source are."""
+
+    columns: dict[str, list[Field]] = {}
+    objects: list[DatabaseObject] = []
+
+
+class CopiedPlace(NamedTuple):
+    """Where a sink has stored a table of the source.
+
+    `table`: its name in the sink's `Definitions`. `choose_column`: predicts a column if the sink has no definitions.
+    `overrides`: the columns whose types the user has chosen.
+    """
+
+    table: str
+    choose_column: Callable[[Field], Field | None]
+    overrides: Mapping[str, str]
+
+
+class Differences(msgspec.Struct):
+    """See `left_out` and `replaced_types` of `CopyResult`."""
+
+    left_out: dict[str, list[str]] = {}
+    replaced_types: dict[str, list[str]] = {}
+
+
+def compare_definitions(source: Definitions, sink: Definitions, copied: Mapping[str, CopiedPlace]) -> Differences:
+    """Compare the `copied` tables of the source, and all its standalone objects, with what one sink has."""
+    differences = Differences()
+    for kind, table, columns in _iter_missing_objects(source, sink, copied):
+        differences.left_out.setdefault(kind, []).append(f"{table}({columns})" if columns else table)
+    for table, destination in copied.items():
+        stored = {column.name.casefold(): column for column in sink.columns.get(destination.table, ())}
+        for field in source.columns.get(table, ()):
+            column = stored.get(field.name.casefold()) if stored else destination.choose_column(field)
+            if column and field.name not in destination.overrides and is_type_replaced(field, column):
+                change = f"{_name_type(field)} as {_name_type(column)}"
+                differences.replaced_types.setdefault(change, []).append(f"{table}.{field.name}".removeprefix("."))
+    return differences
+
+
+def _iter_missing_objects(
+    source: Definitions, sink: Definitions, copied: Mapping[str, CopiedPlace]
+) -> Iterator[DatabaseObject]:
+    """Parts of tables are matched by their columns, because their names differ between databases."""
+    present = Counter((kind, table, columns.casefold()) for kind, table, columns in sink.objects)
+    keyed = {table for kind, table, _ in sink.objects if kind == "primary key"}
+    for wanted in source.objects:
+        kind = wanted.kind
+        if kind in STANDALONE_KINDS:
+            if kind == "extension table" or not (wanted.table in copied or present[kind, wanted.table, ""]):
+                yield wanted
+        elif wanted.table in copied:
+            table = copied[wanted.table].table
+            columns = wanted.columns.casefold()
+            if kind == "primary key" and (table in keyed or table not in sink.columns):
+                continue  # a transform may have renamed it, and only a database is expected to have it
+            is_index = kind in ("primary key", "unique index", "index")
+            if is_index and (present["primary key", table, columns] or present["unique index", table, columns]):
+                continue
+            present[kind, table, columns] -= 1
+            if present[kind, table, columns] < 0:
+                present[kind, table, columns] = 0
+                yield wanted
+
+
+def is_type_replaced(field: Field, column: Field) -> bool:
+    """Check whether queries can tell a column from the field that it stores. A wider type of one family is the same."""
+    if types.NULL in (field.type, column.type):
+        return False
+    own = _name_type(field).lower().rstrip("[]")
+    family = _find_family(field.type)
+    if family != _find_family(column.type):
+        return True
+    if field.native is None or field.native[0] == "sqlite" or own == _name_type(column).lower().rstrip("[]"):
+        return False
+    return own in _SPECIAL_NUMBERS or (family[-1] in ("text", "binary") and not _PLAIN_TYPE.fullmatch(own))
+
+
+def _find_family(own: Type) -> tuple[str, ...]:
+    if own.kind == "list":
+        return ("list", *_find_family(own.children[0].type))
+    return (re.sub(r"^u|\d+$", "", own.kind) if own.kind[-1].isdigit() else own.kind,)
+
+
+def _name_type(field: Field) -> str:
+    """Return the declaration without its arguments, which may list all members of an enum."""
+    if field.native is None or not field.native[1]:
+        return str(field.type) if field.type.kind == "list" else field.type.kind
+    return "tinyint(1)" if field.native[1] == "tinyint(1)" else _ARGUMENTS.sub("", field.native[1])
+
+
+def abbreviate_names(names: list[str], limit: int = MAX_NAMES) -> str:
+    """Join the first names, as in "a, b, c and 4 more"."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit:,} more" if len(names) > limit else "")
+
+
+def describe_omitted_tables(reasons: Mapping[str, str]) -> str:
+    """Name tables that a source leaves out, grouped by their reasons."""
+    groups: dict[str, list[str]] = {}
+    for name, reason in reasons.items():
+        groups.setdefault(reason, []).append(name)
+    return "tables left out: " + ", ".join(f"{abbreviate_names(names)} ({why})" for why, names in groups.items())

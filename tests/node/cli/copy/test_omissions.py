@@ -1,0 +1,159 @@
+"""A copy ends by naming what it lacks, and nothing else."""
+
+import contextlib
+import json
+import random
+import sqlite3
+import struct
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from collect_node.plugin.testing import FolderRoots, make_context
+from plugins.sql.database import Database
+from plugins.sql.reading.source import SqlSource
+from tests.node.cli.copy.conftest import read_result, run_copy
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import ScratchDatabase
+
+SHOP = [
+    "CREATE TABLE towns (id bigint, part bigint, PRIMARY KEY (part, id))",
+    """CREATE TABLE users (id bigint PRIMARY KEY, name varchar(20) UNIQUE, town bigint, part bigint,
+       age int DEFAULT 18 CHECK (age > 0), FOREIGN KEY (part, town) REFERENCES towns (part, id))""",
+    "CREATE INDEX by_age ON users (age, name)",
+    "CREATE INDEX by_town ON users (part, town)",
+    "CREATE VIEW adults AS SELECT id FROM users",
+]
+"""Every system understands these statements."""
+LEFT_OUT = {
+    "view": ["adults"],
+    "unique index": ["users(name)"],
+    "index": ["users(age, name)", "users(part, town)"],
+    "foreign key": ["users(part, town)"],
+    "default": ["users(age)"],
+    "check constraint": ["users"],
+}
+TYPED = """
+    CREATE EXTENSION citext; CREATE TYPE mood AS ENUM ('fine'); CREATE DOMAIN age AS int; CREATE DOMAIN adult AS age;
+    CREATE SCHEMA sales;
+    CREATE TABLE sales.users (id serial PRIMARY KEY, handle citext, moods mood[], host inet, token uuid, age adult,
+      ages age[], name varchar(9), small int2, seen timestamptz, twice int GENERATED ALWAYS AS (id * 2) STORED);
+    INSERT INTO sales.users (handle) VALUES ('Ab');
+    CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+    CREATE TRIGGER touch BEFORE UPDATE ON sales.users FOR EACH ROW EXECUTE FUNCTION touch();
+    CREATE MATERIALIZED VIEW sales.totals AS SELECT 1 AS one
+"""
+
+
+def create_shop(system: str, request: pytest.FixtureRequest, statements: list[str]) -> str:
+    if system == "sqlite":
+        with contextlib.closing(sqlite3.connect("source.db")) as file:
+            file.executescript(";".join(statements))
+        return "source.db"
+    if system == "duckdb":
+        with duckdb.connect("source.duckdb") as db:
+            db.execute(";".join(statements))
+        return "source.duckdb"
+    shop = ScratchDatabase(request.getfixturevalue(system))
+    shop.run(*statements)
+    return shop.url
+
+
+SYSTEMS = [
+    "sqlite",
+    "duckdb",
+    *(pytest.param(name, marks=pytest.mark.slow) for name in ("postgresql", "mysql8", "mariadb")),
+]
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_the_objects_of_each_system_are_named(system: str, request: pytest.FixtureRequest) -> None:
+    result = read_result(create_shop(system, request, SHOP), "copy.db")
+    assert (result.left_out, result.replaced_types, result.warnings) == (LEFT_OUT, {}, [])
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+async def test_more_tables_need_no_more_statements(
+    system: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables = [f"CREATE TABLE t{number} (id int PRIMARY KEY, n int DEFAULT 1 UNIQUE)" for number in range(12)]
+    address = create_shop(system, request, tables)
+    options = SqlSource.Options(url=address) if "://" in address else SqlSource.Options(path=address)
+    await (source := SqlSource()).initialize(make_context(options, roots=FolderRoots(Path.cwd())))
+    statements = []
+    try:
+        dialect = type(await source._ensure_connected())
+        fetch_rows = dialect.fetch_rows
+
+        async def record_statement(db: Database, statement: str, *values: Any) -> Any:
+            statements.append(statement)
+            return await fetch_rows(db, statement, *values)
+
+        monkeypatch.setattr(dialect, "fetch_rows", record_statement)
+        definitions = await source.read_definitions()
+    finally:
+        await source.shutdown()
+    assert sum(item.kind == "unique index" for item in definitions.objects) == len(tables)
+    assert 0 < len(statements) < len(tables)
+
+
+def test_what_the_destination_has_is_not_named(postgresql: str, request: pytest.FixtureRequest) -> None:
+    shop = create_shop("sqlite", request, SHOP)
+    prepared = create_database(postgresql, ";".join(text for text in SHOP if "by_age" not in text))
+    assert read_result(shop, prepared, "--yes").left_out == {"index": ["users(age, name)"]}
+    assert read_result(shop, "towns.db", "-t", "tow*").left_out == {}
+    assert read_result(shop, "users.csv", "-t", "users").left_out == {}
+    renamed = read_result(shop, prepared, "-t", "users", "--sink-table", "people").left_out
+    assert renamed == {kind: names for kind, names in LEFT_OUT.items() if kind != "view"}
+
+
+def test_replaced_types_are_named(postgresql: str) -> None:
+    shop = create_database(postgresql, TYPED)
+    done = run_copy(shop, create_database(postgresql, "CREATE EXTENSION citext"))
+    assert done.stderr.splitlines()[-2:] == [
+        "Left out: 1 view (sales.totals), 1 function (touch), 1 default, 1 generation expression, 1 trigger",
+        "Stored as another type: mood[] as text[] (sales.users.moods)",
+    ]
+    assert "warning" not in done.stderr
+    lake = read_result(shop, "lake/", "--set", "sink.types.host=text").replaced_types
+    assert lake == {"citext as text": ["sales.users.handle"], "mood[] as list<text>": ["sales.users.moods"]}
+    query = read_result(shop, "copy.db", "--query", "SELECT id, host, ages FROM sales.users").replaced_types
+    assert query == {"inet as TEXT": ["host"], "integer[] as JSON_TEXT": ["ages"]}
+
+
+def test_a_followed_copy_names_them_too(postgresql_logical: str) -> None:
+    with follow_source(create_database(postgresql_logical, TYPED), "copy.duckdb"):
+        wait_for(lambda: "Left out" in LOG.read_text() or "unknown" in LOG.read_text())
+    assert LOG.read_text().count("Left out: 1 view (sales.totals)") == 2
+    assert "citext as VARCHAR (sales.users.handle)" in LOG.read_text()
+
+
+def test_what_sqlite_tolerates_is_named(request: pytest.FixtureRequest) -> None:
+    statements = [
+        "CREATE TABLE uses (a TEXT PRIMARY KEY, code INTEGER, data TEXT, other)",
+        "INSERT INTO uses VALUES (NULL, 1, 'text', x'01'), ('a', 'X', x'00ff', 'text'), ('b', 2, x'01', 1)",
+    ]
+    result = read_result(create_shop("sqlite", request, statements), "copy.duckdb")
+    assert result.left_out == {"primary key": ["uses(a)"]}
+    assert result.replaced_types == {"INTEGER as VARCHAR": ["uses.code"]}
+    encoded = {reason.partition(": a")[0]: count for reason, count in result.changed_values.items() if "64" in reason}
+    assert encoded == {"uses: data": 2, "uses: other": 1}, result.changed_values
+
+
+def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
+    generator = random.Random(2)
+    extreme = [struct.unpack("d", generator.randbytes(8))[0] for _ in range(2000)]
+    doubles = [value for value in extreme if abs(value) < float("inf")] + [5e-324, 1e23, 1.5e300, -0.0]
+    doubles += [generator.uniform(-100, 100) for _ in range(2000)]
+    documents = [{"n": doubles[start::40], f'"{doubles[start]}': f"\\{doubles[start]}"} for start in range(40)]
+    shop = create_database(postgresql, "CREATE TABLE marks (id int PRIMARY KEY, scores json)")
+    for number, document in enumerate(documents):
+        run_psql(shop, f"INSERT INTO marks VALUES ({number}, '{json.dumps(document)}')")
+    run_psql(shop, "INSERT INTO marks VALUES (99, '[0.12345678901234567890]')")
+    copy = ScratchDatabase(mysql8)
+    assert "MySQL would round the number 0.1234" in read_result(shop, copy.url, code=3).warnings[0]
+    rows = copy.fetch_rows("SELECT CAST(scores AS CHAR) AS scores FROM marks ORDER BY id")
+    assert [json.loads(row["scores"]) for row in rows] == documents
