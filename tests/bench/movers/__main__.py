@@ -1,6 +1,6 @@
 """`make bench ONLY=movers`: copies a table with a node, DuckDB, dlt and Sling, and checks each copy.
 
-Without options it runs everything, and writes the chart and the tables of README.md and docs/performance.md.
+Without options it runs everything, and writes the chart and the tables of docs/performance.md.
 It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL and MariaDB.
 """
 

@@ -6,9 +6,13 @@ It fails if a copy is wrong, or a figure is above its limit. It needs Linux, Pos
 """
 
 import argparse
+import compileall
 import sys
+import time
 from pathlib import Path
 
+from collect_node.launcher import INTERNAL_PACKAGES
+from plugins.files.stores.uploads import CLOSED_SECONDS
 from tests.bench import rates
 from tests.bench.whole import report
 from tests.bench.whole.jobs import JOBS, MAIN_JOBS, Commands, MissingToolError
@@ -19,6 +23,7 @@ from tests.servers import ROOT
 def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
     ours: list[Measurement] = []
     native: list[Measurement] = []
+    time.sleep(CLOSED_SECONDS)  # we would wait for a file that has only just been written
     for _ in range(rounds):
         for command, measurements in ((commands.ours, ours), (commands.native, native)):
             measurements.append(lab.measure(command))
@@ -42,6 +47,8 @@ def main() -> int:
     if unknown := set(names) - set(JOBS):
         parser.error(f"unknown jobs: {', '.join(unknown)}")
     was_quiet = bool(flags.jobs) or rates.is_quiet()
+    for package in ("collect_node", *INTERNAL_PACKAGES):  # as pip does when it installs them
+        compileall.compile_dir(ROOT / package, quiet=1)
     results = {}
     with Lab(flags.environment) as lab:
         for name in names:
