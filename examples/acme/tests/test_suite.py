@@ -38,7 +38,8 @@ class AcmeTarget(TableTarget):
 
     def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
         columns = ", ".join(f"{field.name} {DECLARATIONS[field.type.kind]}" for field in schema.fields)
-        self._execute(f"CREATE TABLE {name} ({columns}, PRIMARY KEY ({', '.join(schema.key)}))")
+        key = f", PRIMARY KEY ({', '.join(schema.key)})" if schema.key else ""
+        self._execute(f"CREATE TABLE {name} ({columns}{key})")
         for row in rows:
             marks = ", ".join("?" * len(row))
             self._execute(f"INSERT INTO {name} ({', '.join(row)}) VALUES ({marks})", [*row.values()])  # noqa: S608
