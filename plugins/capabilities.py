@@ -8,6 +8,8 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
+import msgspec
+
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -47,14 +49,39 @@ class RunsSql(Capability):
         """Run the statements of a SQL step within a time limit. Called without `open`."""
 
 
+class References(msgspec.Struct, frozen=True, kw_only=True):
+    """How the table of a sink is connected to others.
+
+    Attributes:
+        place: The full name of the table.
+        parents: The places that its foreign keys refer to.
+        has_triggers: It has a trigger.
+        short_name: Its name as it would appear in `written`.
+        written: The short names of the tables that its triggers appear to write.
+
+    """
+
+    place: str
+    parents: Sequence[str] = ()
+    has_triggers: bool = False
+    short_name: str = ""
+    written: Sequence[str] = ()
+
+
 class HasReferences(Capability):
-    """The destination may have foreign keys, which decide the order of the streams."""
+    """The destination may have foreign keys and triggers, which decide how the streams of a run are published."""
 
     @abstractmethod
-    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
-        """Return the name of the place that the sink writes to, and those of the places that its records refer to.
+    async def find_references(self, task: str) -> References:
+        """Describe the table that the sink writes to. Called without `open`."""
 
-        A stream then runs after the streams that it refers to, as a foreign key requires. Called without `open`.
+    @abstractmethod
+    async def publish_together(self, runs: Mapping[str, RunSummary]) -> None:
+        """Do what `publish` does for several streams, in one atomic step if possible.
+
+        `runs`: the option `table` of each stream's sink -> its run. This sink's is the first, and parents precede their
+        children. Raises Permanent unless the first is published. `publish` is called for each of the others afterwards.
+        It is also called for a single stream whose table has triggers.
         """
 
 

@@ -1,7 +1,5 @@
 """A planned stream as the API shows it. Workers use this module, so it must not import the scheduler."""
 
-from collections.abc import Iterator
-
 from collect_node.plugin import ordering
 from collect_node.schema.tasks import StreamStatus
 from state.facts import StreamPlan
@@ -19,14 +17,6 @@ def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
         cursor_field=stream.cursor_field or None,
         cursor=ordering.unwrap_cursor(stream.cursor),
         error=stream.error or None,
-        warnings=[*stream.warnings, *_describe_order(stream)],
+        warnings=[*stream.warnings],
         label=stream.label or None,
     )
-
-
-def _describe_order(stream: StreamPlan) -> Iterator[str]:
-    if stream.after and not stream.status:
-        yield (
-            f"runs after {', '.join(stream.after)} because of foreign keys in the sink; to publish all tables in one "
-            "transaction instead, set combine_streams = true"
-        )

@@ -42,6 +42,7 @@ from plugins.sql.database import (
     TableIndex,
     TableName,
     TableSchema,
+    TableSequence,
     WriteRules,
     build_lock_wait_error,
 )
@@ -204,8 +205,8 @@ _TYPES = {"integer": "BIGINT", "text": "LONGTEXT", "timestamp": "DATETIME(6)"}
 _MARIADB_TYPES = ("uuid", "inet4", "inet6", "year(2)")
 _STRICT_MODE = """
 sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
-                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES')"""
-"""Refuses values that do not fit, and stores zero dates and empty text as they are."""
+                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO')"""
+"""Refuses values that do not fit. Stores zero dates, empty text and an AUTO_INCREMENT of 0 as they are."""
 
 
 _SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
@@ -213,9 +214,14 @@ _SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
 _COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
 _GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
 _ALL_TRIGGERS = f"""
-SELECT action_statement FROM information_schema.triggers
+SELECT {{}} FROM information_schema.triggers
 WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE()) AND event_object_table = {PLACEHOLDER}"""
-_TRIGGERS = f"{_ALL_TRIGGERS} AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"
+_TRIGGERS = _ALL_TRIGGERS.format("action_statement") + " AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"
+_SEQUENCES = f"""
+SELECT column_name, column_default FROM information_schema.columns
+WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER}
+  AND numeric_precision IS NOT NULL AND column_default IS NOT NULL"""
+_NEXT_VALUE = re.compile(r"nextval\((`(?:[^`]|``)+`\.`(?:[^`]|``)+`)\)")
 _IS_ORDINARY = f"""
 SELECT 1 FROM information_schema.tables
 WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} AND engine = 'InnoDB'
@@ -240,6 +246,7 @@ class Mysql(ServerDatabase):
     """A connection to MySQL or MariaDB."""
 
     name = "MySQL"
+    sequence_privileges = "SELECT and INSERT"
     exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
     max_name_bytes = 64
     for_share = " LOCK IN SHARE MODE"
@@ -729,7 +736,7 @@ class Mysql(ServerDatabase):
         return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
     def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
-        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
+        assignments = ", ".join(f"{table}.{column} = {value}" for column, value in values.items())
         return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
@@ -749,13 +756,27 @@ class Mysql(ServerDatabase):
         if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
             await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
 
-    async def has_triggers(self, schema: str | None, name: str) -> bool:
-        return bool(await self.fetch_rows(_ALL_TRIGGERS, schema, name))
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        return await self.fetch_rows(_ALL_TRIGGERS.format("trigger_name, coalesce(action_statement, '')"), schema, name)
 
-    async def delete_where(self, table: str, where: SqlCondition) -> None:
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
+        rows = await self.fetch_rows(_SEQUENCES, schema, name) if self._mariadb else ()
+        return [
+            TableSequence(column, match[1]) for column, default in rows if (match := _NEXT_VALUE.fullmatch(default))
+        ]
+
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        """SETVAL takes only a literal, and ignores one that would move the sequence back."""
+        [[increment]] = await self.fetch_rows(f"SELECT increment FROM {sequence.name}")
+        extreme = f"{'min' if increment < 0 else 'max'}({self.quote_name(sequence.column)})"
+        [[used]] = await self.fetch_rows(f"SELECT CAST({extreme} AS SIGNED) FROM {table}")
+        if used is not None:
+            await self.execute(f"DO SETVAL({sequence.name}, {used:d})")
+
+    async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
         """Let no foreign key cascade. The catalogue hides those of tables that the user may not read."""
         async with self.suspend_foreign_keys():
-            await super().delete_where(table, where)
+            await super().delete_where(rows)
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:

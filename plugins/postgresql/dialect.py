@@ -52,6 +52,7 @@ from plugins.sql.database import (
     TableIndex,
     TableName,
     TableSchema,
+    TableSequence,
     TableSurvey,
     WriteRules,
     build_lock_wait_error,
@@ -157,6 +158,7 @@ class Postgresql(ServerDatabase):
 
     name = "PostgreSQL"
     default_schema = "public"
+    sequence_privileges = "SELECT and UPDATE"
     max_name_bytes = 63
     nulls_last = swaps_tables = takes_tables = exports_snapshots = True
     row_encoding = postgresql_types.SYSTEM
@@ -732,12 +734,33 @@ class Postgresql(ServerDatabase):
     def build_insert_prefix(self, table: str, columns: str) -> str:
         return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE"
 
-    async def delete_where(self, table: str, where: SqlCondition) -> None:
-        """Delete with ONLY, or the tables that inherit from this one would lose their rows too."""
-        [[ordinary]] = await self.fetch_rows(
-            f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
-        )
-        await super().delete_where(f"ONLY {table}" if ordinary else table, where)
+    async def execute_together(self, statements: Sequence[SqlCondition]) -> None:
+        """Make one statement of them, because foreign keys are checked at its end."""
+        if len(statements) < 2:
+            await super().execute_together(statements)
+            return
+        parts = ", ".join(f"_collect_{n} AS ({statement.text})" for n, statement in enumerate(statements))
+        await self.execute(f"WITH {parts} SELECT", *(value for statement in statements for value in statement.values))
+
+    async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
+        """Delete with ONLY, or the tables that inherit from these would lose their rows too."""
+        only = {}
+        for table, where in rows.items():
+            [[ordinary]] = await self.fetch_rows(
+                f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
+            )
+            only[f"ONLY {table}" if ordinary else table] = where
+        await super().delete_where(only)
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        return await self.fetch_rows(_ALL_TRIGGERS, self.quote_table(schema, name))
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
+        return [TableSequence(*row) for row in await self.fetch_rows(_SEQUENCES, self.quote_table(schema, name))]
+
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        statement = _ADVANCE_SEQUENCE.format(table=table, column=self.quote_name(sequence.column), name=sequence.name)
+        await self.execute(statement, sequence.name)
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts, because some types have no equality, and others take different values for equal."""
@@ -1021,6 +1044,29 @@ _TRIGGERS = f"""
 SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
 WHERE tgrelid = {PLACEHOLDER}::text::regclass AND tgtype & 7 = 7"""
 """The code of the triggers that run BEFORE INSERT FOR EACH ROW."""
+_ALL_TRIGGERS = f"""
+SELECT DISTINCT tgname::text, prosrc FROM to_regclass({PLACEHOLDER}::text) AS own
+JOIN pg_trigger ON tgrelid IN (SELECT own UNION SELECT relid FROM pg_partition_tree(own))
+JOIN pg_proc ON pg_proc.oid = tgfoid WHERE NOT tgisinternal AND tgenabled IN ('O', 'A')"""
+_SEQUENCES = f"""
+SELECT attname::text, seqrelid::regclass::text FROM pg_attribute
+JOIN pg_type ON pg_type.oid = atttypid AND typcategory = 'N'
+CROSS JOIN LATERAL (
+    SELECT objid FROM pg_depend
+    WHERE refclassid = 'pg_class'::regclass AND refobjid = attrelid AND refobjsubid = attnum AND deptype = 'i'
+      AND classid = 'pg_class'::regclass
+    UNION SELECT refobjid FROM pg_attrdef JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = pg_attrdef.oid
+    WHERE adrelid = attrelid AND adnum = attnum AND refclassid = 'pg_class'::regclass
+      AND pg_get_expr(adbin, adrelid) ~ '^[(]*nextval[(][^()]*[)]+(::[a-z]+)?$') AS used (id)
+JOIN pg_sequence ON seqrelid = used.id
+WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0 AND NOT attisdropped"""
+"""The sequences of identity columns, and those whose next value is the default of a number, whoever owns them."""
+_ADVANCE_SEQUENCE = f"""
+SELECT setval(seqrelid, used) FROM pg_sequence, {{name}} AS state, LATERAL (
+    SELECT (CASE WHEN seqincrement > 0 THEN max(id) ELSE min(id) END)::int8 AS used
+    FROM (SELECT {{column}} FROM {{table}}) AS copied (id) WHERE id BETWEEN seqmin AND seqmax) AS extreme
+WHERE seqrelid = {PLACEHOLDER}::text::regclass AND CASE
+    WHEN used = last_value THEN NOT is_called ELSE (used > last_value) = (seqincrement > 0) END"""
 _RELAXATIONS = f"""
 WITH chosen AS (SELECT * FROM pg_attribute
     WHERE attrelid = {PLACEHOLDER}::text::regclass AND attname = ANY({PLACEHOLDER}::text[]))
@@ -1039,11 +1085,12 @@ WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnotnull AND pg_get_expr(ad
   AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
 _FOREIGN_KEYS = f"""
 SELECT fk.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = nullif(other.relnamespace, own.relnamespace)),
-       other.relname::text, child.attname::text, parent.attname::text
+       other.relname::text, child.attname::text, parent.attname::text,
+       conrelid <> own.oid AND conrelid IN (SELECT relid FROM pg_partition_tree(own.oid))
 FROM pg_class AS own
 JOIN pg_constraint AS fk ON contype = 'f' AND conparentid = 0 AND {{own}} IN (
     SELECT own.oid UNION SELECT relid FROM pg_partition_tree(own.oid) UNION SELECT pg_partition_ancestors(own.oid))
-JOIN pg_class AS other ON other.oid = {{other}}
+JOIN pg_class AS other ON other.oid = coalesce(pg_partition_root({{other}}), {{other}})
 CROSS JOIN unnest(conkey, confkey) AS pair(referring, referenced)
 JOIN pg_attribute AS child ON child.attrelid = conrelid AND child.attnum = referring
 JOIN pg_attribute AS parent ON parent.attrelid = confrelid AND parent.attnum = referenced

@@ -231,17 +231,33 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
         """
         fields = ("not_null", "defaulted", "generated", "frozen")
         sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
-        assigned = frozenset(_ASSIGNMENT.findall("\n".join(code or "" for (code,) in triggers).lower()))
+        assigned = frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers)))
         return cls(**sets, unique_indexes=unique_indexes, has_triggers=bool(triggers), assigned=assigned)
 
 
+def find_assigned_columns(code: str) -> set[str]:
+    """Find the columns of the new row that the code of a trigger appears to set. The names are in lower case."""
+    return {*_ASSIGNMENT.findall(code.lower())}
+
+
+class TableSequence(NamedTuple):
+    """A sequence from which a `column` takes its default. Only `name` is quoted."""
+
+    column: str
+    name: str
+
+
 class ForeignKey(NamedTuple):
-    """The `columns` of the table `child` refer to the columns `referenced` of `parent`. The tables are quoted."""
+    """The `columns` of the table `child` refer to the columns `referenced` of `parent`. The tables are quoted.
+
+    `is_partial`: it is declared on a partition of `child`, and does not apply to the others.
+    """
 
     child: str
     columns: tuple[str, ...]
     parent: str
     referenced: tuple[str, ...]
+    is_partial: bool = False
 
 
 class SchemaSurvey(NamedTuple):
@@ -315,6 +331,10 @@ class Database(abc.ABC):
     """The name to show in messages."""
     default_schema: ClassVar[str] = ""
     """The schema whose tables keep their plain names among those of all schemas. "": a database has no schemas."""
+    enforces_foreign_keys: ClassVar[bool] = True
+    """Whether a connection checks foreign keys without `enforce_constraints`."""
+    sequence_privileges: ClassVar[str] = ""
+    """The privileges on a sequence that `advance_sequence` needs."""
     rowid_column: ClassVar[str] = ""
     """A column that identifies the rows of a table, but is not among its columns. "": there is none."""
     nulls_last: ClassVar[bool] = False
@@ -627,7 +647,7 @@ class Database(abc.ABC):
         return {name: await self.digest_table(self.quote_table(schema, name), columns[name]) for name in columns}
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:  # noqa: ARG002 -- for others
-        """Return a text that changes with the values of these columns; "" if there is no way. `table` is quoted."""
+        """Return a text that changes with the values of these columns of a quoted table, but not their order."""
         return ""
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
@@ -647,7 +667,7 @@ class Database(abc.ABC):
         """Read the foreign keys of a table, or with `incoming` those that refer to it.
 
         Each row is one pair of columns: the key's name, the other table's schema and name, the referring column and the
-        referenced column. The schema is NULL if both tables are in the same one.
+        referenced column. The schema is NULL if both tables are in the same one. `ForeignKey.is_partial` may follow.
         """
 
     @abc.abstractmethod
@@ -658,8 +678,16 @@ class Database(abc.ABC):
         NOT NULL and CHECK on the columns `unchecked`; a database that cannot leave these out makes no copy.
         """
 
-    async def has_triggers(self, schema: str | None, name: str) -> bool:
-        """Check whether a table has any trigger. Only a dialect without `transactional_ddl` needs it."""
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:  # noqa: ARG002 -- for others
+        """Read the name and the code of each enabled trigger of a table, which may be missing."""
+        return ()
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:  # noqa: ARG002
+        """Read the sequences of a table that do not follow its values by themselves. The table may be missing."""
+        return ()
+
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        """Move a sequence past the values in its column of the quoted table, unless it is there already."""
         raise NotImplementedError
 
     async def enforce_constraints(self, *, enabled: bool = True) -> None:  # noqa: B027 -- most databases always do
@@ -676,13 +704,20 @@ class Database(abc.ABC):
         """
         yield False
 
+    async def execute_together(self, statements: Sequence[SqlCondition]) -> None:
+        """Change several tables within `suspend_foreign_keys`, so that their rows may refer to each other."""
+        for statement in statements:
+            await self.execute(statement.text, *statement.values)
+
     def build_insert_prefix(self, table: str, columns: str) -> str:
         """Build the beginning of an INSERT that stores the given values or fails."""
         return f"INSERT INTO {table} ({columns})"
 
-    async def delete_where(self, table: str, where: SqlCondition) -> None:
-        """Delete rows of this table only. Call it through `constraints.delete_rows`."""
-        await self.execute(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
+    async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
+        """Delete rows of these quoted tables only, in one step. Call it through `constraints.delete_together`."""
+        await self.execute_together(
+            [SqlCondition(f"DELETE FROM {table} WHERE {where.text}", where.values) for table, where in rows.items()]  # noqa: S608 -- quoted
+        )
 
     async def update_rows(
         self, table: str, key: Sequence[Column], keys: Sequence[Row], columns: Sequence[Column], rows: Sequence[Row]

@@ -77,9 +77,9 @@ _REBUILDS = {sqlite3.SQLITE_CREATE_TRIGGER, sqlite3.SQLITE_DROP_TRIGGER, sqlite3
 _PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_xinfo", "foreign_key_list"}
 _FULL_TEXT_PRAGMAS = {"data_version", "page_size"}
 """Full-text indexes ask for these when they are opened."""
-_WRITER_PRAGMAS = {"foreign_keys", "quick_check", *_FULL_TEXT_PRAGMAS}
+_WRITER_PRAGMAS = {"foreign_keys", "defer_foreign_keys", "quick_check", *_FULL_TEXT_PRAGMAS}
 """ALTER TABLE runs quick_check itself."""
-_SCRIPT_PRAGMAS = {*_PRAGMAS, *_WRITER_PRAGMAS, "analysis_limit", "defer_foreign_keys", "optimize", "user_version"}
+_SCRIPT_PRAGMAS = {*_PRAGMAS, *_WRITER_PRAGMAS, "analysis_limit", "optimize", "user_version"}
 _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 """Functions that let a query run code of its own choice."""
 
@@ -109,6 +109,7 @@ class Sqlite(Database):
     """Call `connect` first. `label`: the path as the user wrote it. `writes`: create the file if it is missing."""
 
     name = "SQLite"
+    enforces_foreign_keys = False
     rowid_column = ROWID
     typed = False
     for_update = for_share = ""  # a transaction locks the file
@@ -281,7 +282,7 @@ class Sqlite(Database):
             cursor = db.execute(f"SELECT {', '.join(column.quoted for column in columns)} FROM {table} NOT INDEXED")
             with _allow_invalid_text(db):
                 for row in cursor:
-                    checksum = zlib.crc32(ascii(row).encode(), checksum)
+                    checksum += zlib.crc32(ascii(row).encode())
             return str(checksum)
 
         return await self._run_in_thread(digest_rows)
@@ -387,9 +388,7 @@ class Sqlite(Database):
             (column, not_null, default is not None or (key and has_alias), hidden > 1, False)
             for _, column, _, not_null, default, key, hidden in columns
         ]
-        triggers = await self.fetch_rows(
-            f"SELECT '' FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {PLACEHOLDER} COLLATE NOCASE", name
-        )  # without their code, because they cannot change the new row
+        triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
         return WriteRules.from_rows(rows, sum(index[2] for index in indexes), triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
@@ -412,8 +411,16 @@ class Sqlite(Database):
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
-        """Leave the check to the caller: the connection that publishes does not enforce them."""
+        """Leave the check to the caller. The pragma also ends with the transaction."""
+        await self.execute("PRAGMA defer_foreign_keys = 1")
         yield True
+        await self.execute("PRAGMA defer_foreign_keys = 0")
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        triggers = (
+            f"SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {PLACEHOLDER} COLLATE NOCASE"
+        )
+        return await self.fetch_rows(triggers, name)
 
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare the types too, because 1 equals 1.0. A row value has at most 2,000 parts."""

@@ -137,12 +137,7 @@ def add_run(
     result.dead_letters = sum(table.dead_letters for table in result.tables)
     result.warnings += [text for text in task.run.warnings if text not in result.warnings]
     result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
-    result.warnings += [
-        f"{status.name or only}: {text}"
-        for status in task.streams
-        for text in status.warnings
-        if not text.startswith("runs after")
-    ]
+    result.warnings += [f"{status.name or only}: {text}" for status in task.streams for text in status.warnings]
     reasons = Counter(letter.reason for letter in letters) if task.run.records.dead else Counter()
     result.warnings += [f"{count:,} rejected: {reason}" for reason, count in reasons.most_common(MAX_REASONS)]
     if letters and not task.run.records.dead:

@@ -112,6 +112,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `names`: what earlier runs have bound and found, and what the user has accepted.
     `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
+    `related`: only for a job that publishes a stream together with others: the jobs that publish these.
     """
 
     key: JobKey
@@ -163,6 +164,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     cursor: Any = None
     arguments: Any = None
     is_first_run: bool = False
+    related: "tuple[Job, ...]" = ()
 
     @property
     def sink_run(self) -> str:

@@ -1,5 +1,6 @@
 """What a new run starts from: the cursor, the gaps, or the run that it retries. Also makes the jobs for its shards."""
 
+import functools
 from typing import Any
 
 from msgspec import json, structs
@@ -288,7 +289,11 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         return _build_steps_job(task, run, run.loaded, mesh_id)
     job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id)
     if run.stream_runs is not None:
-        return _build_stream_job(task, run, run.stream_runs, job, mesh_id)
+        narrow = functools.partial(_build_stream_job, task, run, run.stream_runs, mesh_id=mesh_id)
+        if not (related := run.stream_runs.list_related_shards(shard)):
+            return narrow(job)
+        jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
+        return structs.replace(narrow(job), related=tuple(map(narrow, jobs)))
     if job.key.kind == "plan":
         states = collect_stream_states(task.facts, without=job.sink_run)
         reload = task.desired.cursor_revision if run.effective.revision >= task.desired.cursor_revision else 0

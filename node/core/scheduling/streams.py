@@ -4,14 +4,17 @@ The shard that publishes a stream is leased, retried and recorded like any other
 until the stream's other shards have succeeded. If one of them fails, it is cancelled, and the other streams continue.
 
 If the sinks have foreign keys, a stream is read only after the streams that it refers to are published or have failed.
-Rows can only be deleted in the opposite order. So if a sink refuses to publish a stream that others refer to, it is
-published once more after them.
+Rows can only be deleted in the opposite order, and a cycle has no order. So a stream is *deferred* if a sink refuses to
+publish it alone, or if its plan says `together`. The streams that refer to a deferred one are read and deferred too.
+Then the job of the first, their *leader*, publishes them all in one transaction. The jobs of the others follow; they
+publish what is left, such as other sinks.
 
 A run that may start again (see `restarts`) publishes a stream only when all have been read, unless another stream
 refers to it and so cannot be read before.
 """
 
 import functools
+import graphlib
 import itertools
 import math
 from collections import deque
@@ -59,8 +62,13 @@ class RunStreams:
         self._publishing: list[LiveShard] = []
         self._held = {name: self.plans[name].after for name in self._readers if self.plans[name].after}
         """The streams that are not read yet -> the streams that they wait for."""
-        self._deferred: dict[str, list[str]] = {}
-        """The streams that are published once more -> the streams that they still wait for."""
+        self._children: dict[str, list[str]] = {name: [] for name in self._readers}
+        for name, parents in self._held.items():
+            for parent in parents:
+                self._children[parent].append(name)
+        self._deferred: set[str] = set()
+        self._groups: dict[str, list[str]] = {}
+        """Each stream that was deferred and is no longer -> the streams of its group, beginning with the leader."""
         for shard in (shard for name in self._held for shard in self._readers[name]):
             shard.retry_at = math.inf
 
@@ -81,12 +89,9 @@ class RunStreams:
         names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
         blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
-        if self._may_restart and any(
-            shard.code == SNAPSHOT_LOST for shard in self._shards.list_shards_in_states("failed")
-        ):
-            while self._ready:
-                closed.append(_close_shard(self._ready.popleft(), "cancelled", ""))
+        closed += self._cancel_before_restart()
         self._release_waiting_streams(publishes=not blocker)
+        closed += self._cancel_before_restart()
         if blocker:
             while self._ready and not self._reading:
                 closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
@@ -98,11 +103,24 @@ class RunStreams:
             self._shards.lease_next(shard)
         return closed
 
+    def _cancel_before_restart(self) -> Iterator[LiveShard]:
+        if self._may_restart and any(
+            shard.code == SNAPSHOT_LOST for shard in self._shards.list_shards_in_states("failed")
+        ):
+            while self._ready:
+                yield _close_shard(self._ready.popleft(), "cancelled", "")
+
     def _iter_publishable(self) -> Iterator[LiveShard]:
-        if not (self._may_restart and self._reading):
-            return iter(self._ready)
-        awaited = {name for parents in self._held.values() for name in parents}
-        return (shard for shard in self._ready if split_shard_key(shard.key)[0] in awaited)
+        publishes_all = not (self._may_restart and self._reading)
+        awaited = set() if publishes_all else {name for parents in self._held.values() for name in parents}
+        for shard in self._ready:
+            name = split_shard_key(shard.key)[0]
+            leader = self._groups.get(name, [name])[0]
+            if (publishes_all or name in awaited) and (leader == name or not self._is_open(leader)):
+                yield shard
+
+    def _is_open(self, name: str) -> bool:
+        return self._shards[make_publish_key(name)].state in OPEN_STATES
 
     def _finish_reading(self, name: str) -> Iterator[LiveShard]:
         """Queue the stream for publishing if its shards have ended. Yields the shards that end without a job."""
@@ -127,34 +145,61 @@ class RunStreams:
             yield _close_shard(publish, "cancelled", "")
         elif blocker := blocker or explain_missing_cursor(since, max_cursor, totals.written):
             yield _close_shard(publish, "failed", blocker)
+        elif name not in self._groups and (plan.together or not self._deferred.isdisjoint(plan.after)):
+            self._deferred.add(name)
         else:
             self._ready.append(publish)
 
     def _release_waiting_streams(self, *, publishes: bool) -> None:
         """Continue with the streams that no longer wait for others. `publishes`: streams may be published by now."""
 
-        def is_open(name: str) -> bool:
-            return self._shards[make_publish_key(name)].state in OPEN_STATES
-
         def holds_back(name: str) -> bool:
-            return is_open(name) and name not in self._deferred if publishes else name in self._reading
+            return self._is_open(name) and name not in self._deferred if publishes else name in self._reading
 
         for name in [name for name, parents in self._held.items() if not any(map(holds_back, parents))]:
             del self._held[name]
             for shard in self._readers[name]:
                 self._shards.lease_next(shard)
-        for name, children in self._deferred.items():
-            if children and not any(map(is_open, children)):
-                children.clear()
-                self._ready.append(self._shards[make_publish_key(name)])
+        unseen = {*self._deferred}
+        while unseen:
+            group = self._find_group(min(unseen))
+            unseen -= group
+            if not any(self._is_open(child) for name in group for child in {*self._children[name]} - group):
+                self._release_group(group)
+
+    def _find_group(self, first: str) -> set[str]:
+        """Find the deferred streams that are connected to this one."""
+        group = {first}
+        queue = [first]
+        while queue:
+            name = queue.pop()
+            neighbours = self._deferred.intersection([*self.plans[name].after, *self._children[name]]) - group
+            group |= neighbours
+            queue += neighbours
+        return group
+
+    def _release_group(self, group: set[str]) -> None:
+        parents = {name: sorted(group.intersection(self.plans[name].after)) for name in sorted(group)}
+        ordered = [*graphlib.TopologicalSorter(parents).static_order()]
+        self._deferred -= group
+        self._groups |= dict.fromkeys(ordered, ordered)
+        self._ready += [self._shards[make_publish_key(name)] for name in ordered]
+
+    def list_related_shards(self, shard: LiveShard) -> list[LiveShard]:
+        """Return the publishing shards of the other streams of a group, if `shard` publishes its leader."""
+        name = split_shard_key(shard.key)[0]
+        leader, *others = self._groups.get(name, [name])
+        if shard.key != make_publish_key(name) or name != leader:
+            return []
+        return [self._shards[make_publish_key(other)] for other in others if self._is_open(other)]
 
     def defer_publish(self, publish: LiveShard) -> bool:
-        """Publish a stream again after the streams that refer to it. Returns False if that cannot help."""
+        """Publish a stream again, together with the streams that refer to it. Returns False if that cannot help."""
         name = split_shard_key(publish.key)[0]
-        children = [child for child in self._readers if name in self.plans[child].after]
-        if not children or name in self._deferred:
+        is_related = self._children[name] or any(map(self._is_open, self.plans[name].after))
+        if not is_related or name in self._groups:
             return False
-        self._deferred[name] = children
+        self._deferred.add(name)
         self._hold_publish(publish)
         return True
 

@@ -25,6 +25,7 @@ from collect_node.plugin import (
     Permanent,
     RecordError,
     Retryable,
+    RunSummary,
     Sink,
     Verifiable,
 )
@@ -56,7 +57,7 @@ from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require
 from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
-from plugins.capabilities import require_capability
+from plugins.capabilities import HasReferences, require_capability
 from plugins.registry import format_plugin_error
 from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_schema_changes
@@ -329,18 +330,38 @@ class JobRun:
 
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
-        dead = counts.dead + self.job.dead
-        skipped = counts.skipped + self.job.skipped
-        await refuse_empty_result(self.plugins, JobCounts(written=counts.written, skipped=skipped, dead=dead))
+        counts = _add_job_counts(self.job, counts)
+        await refuse_empty_result(self.plugins, counts)
         await self._create_verified_sinks()
+        is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            summary = self.plugins.build_summary(index, shards, counts.written)
-            if dead and self.plugins.sweeps_absent_rows(index):
-                summary = msgspec.structs.replace(summary, replaces=False)
-            await sink.publish(summary)
+            summary = _summarize_run(self.plugins, index, shards, counts)
+            if is_related and isinstance(sink, HasReferences):
+                related = await self._summarize_related_runs(index)
+                await sink.publish_together({self.plugins.spec.sink[index]["table"]: summary, **related})
+            else:
+                await sink.publish(summary)
             if self.job.fingerprints:
                 await store_fingerprint(self.plugins, index, sink)
+
+    async def _summarize_related_runs(self, index: int) -> dict[str, RunSummary]:
+        """Check the related streams as their own jobs do. One that fails is left out, and its own job reports why."""
+        runs = {}
+        for job in self.job.related:
+            routed = msgspec.structs.replace(job, policy=self.job.policy, sink_nodes=self.job.sink_nodes)
+            plugins = self.plugins.derive_plugins(routed)
+            counts = _add_job_counts(job, JobCounts(written=job.records))
+            with contextlib.suppress(Permanent, ShardsLost):
+                await refuse_empty_result(plugins, counts)
+                sink = await plugins.create_sink(index)
+                try:
+                    await verify_sink(plugins, index, verifiable := require_capability(sink, Verifiable))
+                    await require_shards(plugins, index, verifiable, dict(zip(job.shards, job.positions, strict=True)))
+                finally:
+                    await sink.shutdown()
+                runs[plugins.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
+        return runs
 
     async def _create_verified_sinks(self) -> None:
         """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""
@@ -387,6 +408,18 @@ class JobRun:
                 await close()
             except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
                 self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+
+
+def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
+    """Add the records that the finished shards of a run have left out."""
+    return JobCounts(written=counts.written, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
+
+
+def _summarize_run(plugins: JobPlugins, index: int, shards: Sequence[str], counts: JobCounts) -> RunSummary:
+    summary = plugins.build_summary(index, shards, counts.written)
+    if counts.dead and plugins.sweeps_absent_rows(index):
+        return msgspec.structs.replace(summary, replaces=False)
+    return summary
 
 
 def _describe_result(result: object) -> dict[str, Any]:

@@ -44,7 +44,7 @@ from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences, ReadsSmallStreams
+from plugins.capabilities import HasReferences, ReadsSmallStreams, References
 from plugins.option_decoding import find_nearest_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
@@ -87,8 +87,8 @@ class RunPlanner:
         """Those of the streams that this job has copied."""
         self._warnings: list[str] = []
         self._hints = {**plugins.job.hints, "full_streams": 1}
-        self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
-        """(index of a sink, place) -> the stream that it writes there, and the places that its records refer to."""
+        self._references: dict[tuple[int, str], References] = {}
+        """(index of a sink, stream) -> how its table is connected to others."""
 
     async def plan_run(self) -> FixedPlan:
         """Raises PlanInterrupted, and the errors of plugins."""
@@ -297,8 +297,7 @@ class RunPlanner:
             if isinstance(sink, Verifiable):
                 await verify_sink(plugins, index, sink)
             if plugins.stream_name and isinstance(sink, HasReferences):
-                place, parents = await sink.find_references(plugins.job.key.task)
-                self._references[index, place] = plugins.stream_name, parents
+                self._references[index, plugins.stream_name] = await sink.find_references(plugins.job.key.task)
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
@@ -322,23 +321,53 @@ async def agree_on_plan(plugins: JobPlugins, index: int, sink: Sink, plan: Fixed
 
 
 def order_by_references(
-    planned: Sequence[StreamPlan], references: Mapping[tuple[int, str], tuple[str, Sequence[str]]]
+    planned: Sequence[StreamPlan], references: Mapping[tuple[int, str], References]
 ) -> Iterator[StreamPlan]:
-    """Let each stream run after those that it refers to. One reference of each cycle is ignored."""
+    """Let each stream run after those that it refers to, and after those whose triggers write its table.
+
+    `references`: (index of a sink, stream) -> its table. One reference of each cycle is left out of the order. The
+    streams of the cycle are published together instead.
+    """
     parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not stream.status}
-    for (index, _), (name, places) in references.items():
-        if name in parents:
-            parents[name] |= {
-                references[index, place][0] for place in places if (index, place) in references
-            } & parents.keys()
+    tables = {(index, name): table for (index, name), table in references.items() if name in parents}
+    by_place = {(index, table.place): name for (index, name), table in tables.items()}
+    writers: dict[tuple[int, str], set[str]] = {}
+    for (index, name), table in tables.items():
+        for written in table.written:
+            writers.setdefault((index, written), set()).add(name)
+    for (index, name), table in tables.items():
+        parents[name] |= {by_place[index, place] for place in table.parents if (index, place) in by_place}
+        parents[name] |= writers.get((index, table.short_name), set())
+        parents[name].discard(name)
+    together = {
+        writer
+        for (index, name), table in tables.items()
+        for writer in writers.get((index, table.short_name), set()) - {name}
+    }
     while True:
         try:
-            graphlib.TopologicalSorter(parents).prepare()
+            graphlib.TopologicalSorter({name: sorted(others) for name, others in parents.items()}).prepare()
             break
         except graphlib.CycleError as error:
+            together.update(error.args[1])
             parent, child = error.args[1][:2]
             parents[child].remove(parent)
-    return (replace(stream, after=sorted(parents.get(stream.name, ()))) for stream in planned)
+    together -= _find_upserted_parents(planned, parents)
+    triggers = {name for (_, name), table in tables.items() if table.has_triggers}
+    for stream in planned:
+        after = sorted(parents.get(stream.name, ()))
+        yield replace(stream, after=after, together=stream.name in together, has_triggers=stream.name in triggers)
+
+
+def _find_upserted_parents(planned: Sequence[StreamPlan], parents: Mapping[str, set[str]]) -> set[str]:
+    """Find the streams that must be published before an upsert, which writes its table at once, can be read."""
+    queue = [stream.name for stream in planned if any(sink.mode == "upsert" for sink in stream.sinks)]
+    needed = set[str]()
+    while queue:
+        new = parents.get(queue.pop(), set()) - needed
+        needed |= new
+        queue += new
+    return needed
 
 
 def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:

@@ -13,6 +13,10 @@ is stored exactly once.
     state           the tables that hold the positions of the shards
     publish         publishes the rows of a finished run
     transfer, swap  move staged rows into the user's table, or exchange the two tables
+    moves           orders the deletes and inserts of several tables, also if their foreign keys form a cycle
+    related         publishes the tables of several streams in one transaction
+    triggers        undoes or reports what the user's triggers do to copied values
+    sequences       advances the user's sequences past the copied values
     single_commit   publishes a run with its only commit
     group_commit    stores the first runs of small tasks in shared transactions
     receipts        the one row of state that each of those tasks leaves

@@ -6,8 +6,10 @@ table is a copy of the user's table, so it enforces types, NOT NULL, CHECK and u
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import graphlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -59,7 +61,7 @@ async def plan_staging_check(
     """Choose the checks for the staged rows of a table. Returns None if it needs none.
 
     A foreign key to the table itself, or to another table of the same run, cannot be checked before the run has all its
-    rows. The database checks it when the run is published.
+    rows. The database checks it when the run is published, and also a foreign key of a single partition.
 
     Args:
         schemas: Describes the tables.
@@ -74,7 +76,9 @@ async def plan_staging_check(
     rules = await schemas.read_write_rules(name)
     assert table is not None
     keys = await schemas.find_foreign_keys(name, incoming=False)
-    checkable = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
+    checkable = [
+        key for key in keys if key.parent != key.child and not key.is_partial and not await is_filled(key.parent)
+    ]
     indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
     unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
     trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and checkable == keys
@@ -115,46 +119,58 @@ async def find_incoming_foreign_keys(schemas: SchemaManager, names: Collection[s
             sorter.add(child, name)
     try:
         return {name: references[name] for name in sorter.static_order()}
-    except graphlib.CycleError:  # no order is right; `delete_rows` still prevents a cascade
+    except graphlib.CycleError:  # no order is right; `delete_together` still prevents a cascade
         return references
 
 
-async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: SqlCondition) -> str | None:
-    """Find a table with a row that refers to one of the selected rows, and is not itself selected."""
-    for key in keys:
-        referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
-        text = f"({db.quote_columns(key.columns)}) IN ({referenced})"
-        values = where.values
-        if key.child == key.parent:
-            text = f"{text} AND ({where.text}) IS NOT TRUE"
-            values = values * 2
-        if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
-            return key.child
+class Deletion(NamedTuple):
+    """The rows that `where` selects in the quoted `table`. `keys`: the foreign keys that refer to the table."""
+
+    table: str
+    keys: Sequence[ForeignKey]
+    where: SqlCondition
+
+
+async def find_blocking_key(db: Database, deletions: Sequence[Deletion]) -> ForeignKey | None:
+    """Find a foreign key by which a row that stays refers to a row that is to be deleted."""
+    selected = {deletion.table: deletion.where for deletion in deletions}
+    for _, keys, where in deletions:
+        for key in keys:
+            referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
+            text = f"({db.quote_columns(key.columns)}) IN ({referenced})"
+            values = where.values
+            if doomed := selected.get(key.child):
+                text = f"{text} AND ({doomed.text}) IS NOT TRUE"
+                values = values + doomed.values
+            if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
+                return key
     return None
 
 
 async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], where: SqlCondition) -> None:
-    """Delete rows, unless another row refers to one of them. Needs a transaction.
+    """Do what `delete_together` does, for one table."""
+    await delete_together(db, [Deletion(table, keys, where)])
+
+
+async def delete_together(db: Database, deletions: Sequence[Deletion]) -> None:
+    """Delete rows of several tables in one step, unless another row refers to one of them. Needs a transaction.
 
     A foreign key with ON DELETE CASCADE or SET NULL would otherwise destroy data that the task does not own.
-
-    Args:
-        db: The connection.
-        table: The quoted name of the table.
-        keys: The foreign keys that refer to the table.
-        where: Selects the rows.
 
     Raises:
         Permanent: With the code "refused", if a row refers to a selected row.
 
     """
-    if keys:  # the lock keeps others from adding a reference between the check and the delete
-        locked = f"SELECT 1 FROM {table} WHERE {where.text}{db.for_update}"
-        await db.fetch_rows(f"SELECT count(*) FROM ({locked}) AS doomed", *where.values)
-    if child := await find_referring_table(db, keys, where):
+    for table, keys, where in deletions:
+        if keys:  # the lock keeps others from adding a reference between the check and the delete
+            locked = f"SELECT 1 FROM {table} WHERE {where.text}{db.for_update}"
+            await db.fetch_rows(f"SELECT count(*) FROM ({locked}) AS doomed", *where.values)
+    if key := await find_blocking_key(db, deletions):
         raise Permanent(
-            f"{db.label}: cannot delete rows of table {table}, because rows of {child} refer to them; delete or "
-            'change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
+            f"{db.label}: cannot delete rows of table {key.parent}, because rows of {key.child} refer to them; delete "
+            'or change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
             code="refused",
         )
-    await db.delete_where(table, where)
+    if deletions:
+        async with db.suspend_foreign_keys() if len(deletions) > 1 else contextlib.nullcontext():
+            await db.delete_where({deletion.table: deletion.where for deletion in deletions})

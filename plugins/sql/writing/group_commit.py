@@ -40,6 +40,7 @@ from plugins.sql.state_place import locate_state
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.receipts import Receipt
 from plugins.sql.writing.schema_manager import SchemaManager
+from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import IDENTITIES, TABLES, TARGETS, StateTables
 from plugins.sql.writing.writer import PendingRecords, ShardWriter
 
@@ -228,6 +229,7 @@ class CommitGroup:
                 receipts |= {member: _build_receipt(member, fields).encode_row() for member in alike}
         if receipts:
             await _insert_receipts(db, state, self._options.table, receipts)
+            await advance_sequences(db, writer.schemas, self._options.table)
         return receipts, unfit
 
     async def _create_writer(self, db: Database, state: StateTables, *, registered: bool) -> ShardWriter | None:

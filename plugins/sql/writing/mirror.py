@@ -36,12 +36,15 @@ from collect_node.plugin.runs import require_position
 from collect_node.plugin.tables import (
     OnDelete,
 )
-from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition
+from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition, TableSequence
+from plugins.sql.writing.moves import RowMover
 from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.writing.transfer import RowTransfer
+from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
 from plugins.tables.sites import build_lost_rows_error
@@ -62,6 +65,7 @@ class _Target(NamedTuple):
 
 _Step = tuple[ChangeWriter, NetChanges | Batch]
 """Changes; or a page of the table, or the action "truncate"."""
+_Refusals = list[tuple[ChangeWriter, RefusedWrite]]
 _Writes = list[tuple[ChangeWriter, list[TableWrite]]]
 
 
@@ -79,6 +83,8 @@ class Mirror(SinkPart):
         self._swaps: dict[str, ChangeStep] = {}
         self._parents: dict[str, list[str]] = {}
         """A table -> the quoted names of the tables that it refers to."""
+        self._sequences: dict[str, list[TableSequence]] = {}
+        """A table -> the sequences that each commit advances."""
         self._transaction: contextlib.AsyncExitStack | None = None
         self._held = self._changes = self._size = self._stored = 0
         """The records in memory, the changes among them and their bytes, and the records that the shard has stored."""
@@ -177,6 +183,8 @@ class Mirror(SinkPart):
             self._stored += self._held
             for target in self._steps:
                 await self._claim_rows(target)
+                if not target.load:
+                    await self._advance_sequences(target.name)
             if to is not None:
                 await self._commit_transaction(to, transfers)
         except (RecordError, RecordsRefused) as error:
@@ -198,17 +206,15 @@ class Mirror(SinkPart):
         was_open = self._transaction is not None
         writes = await (self._prepare_without_ddl if was_open else self._prepare_writes)(columnar=not search)
         await (self.db.execute("SAVEPOINT collect_part") if was_open else self._begin_transaction(expected))
-        refusals: list[tuple[ChangeWriter, RefusedWrite]] = []
+        refusals: _Refusals = []
         for writer, part in writes:
             refusals += [(writer, refusal) for refusal in await writer.write(part, search=search)]
             if refusals and not search:
                 break
-        while search and 0 < len(before := refusals) < MAX_REFUSALS:  # a row may have needed one of another table
-            refusals = [
-                (target, again) for target, old in before for again in await target.write([old.write], search=True)
-            ]
-            if len(refusals) == len(before):
-                break
+        if search:
+            refusals = await self._retry_refusals(refusals)
+            if await self._write_without_references(refusals):
+                refusals = await self._retry_refusals(refusals)
         if not refusals and (mover := next((target for target, part in writes if RowMove in map(type, part)), None)):
             await mover.drop_scratch_table(MOVED_ROWS)
         if refusals:
@@ -216,6 +222,36 @@ class Mirror(SinkPart):
         if was_open:
             await self.db.execute("RELEASE SAVEPOINT collect_part")
         return [refusal for _, refusal in refusals]
+
+    async def _retry_refusals(self, refusals: _Refusals) -> _Refusals:
+        """Repeat the refused writes for as long as one succeeds. A row may have needed one of another table."""
+        while 0 < len(before := refusals) < MAX_REFUSALS:
+            refusals = [
+                (target, again) for target, old in before for again in await target.write([old.write], search=True)
+            ]
+            if len(refusals) == len(before):
+                break
+        return refusals
+
+    async def _write_without_references(self, refusals: _Refusals) -> bool:
+        """Store refused rows with NULL in their optional foreign keys, because new rows may refer to each other.
+
+        Returns whether it has stored any. Their writes must then succeed too, or the transaction must be rolled back.
+        """
+        has_stored = False
+        for writer, (write, _) in refusals if len(refusals) < MAX_REFUSALS else ():
+            if writer.staged or write.deleted or not writer.context.key:
+                continue
+            keys = await self.schemas.find_foreign_keys(write.name, incoming=False)
+            referring = {column for key in keys for column in key.columns}
+            optional = [
+                field for field, column in write.columns.items() if column.nullable and column.name in referring
+            ]
+            if nulls := {
+                field: [None] for field in optional if field in write.values and field not in writer.context.key
+            }:
+                has_stored |= not await writer.write([replace(write, values={**write.values, **nulls})], search=True)
+        return has_stored
 
     async def _prepare_without_ddl(self, *, columnar: bool) -> _Writes:
         """Prepare the writes within the open transaction. Raises Retryable if a table had to be changed for them."""
@@ -317,6 +353,14 @@ class Mirror(SinkPart):
             await self.ownership.add_claim(target.name, TableClaim.FILLED, [table])
             await self.ownership.refresh_claims(target.name)
 
+    async def _advance_sequences(self, name: str) -> None:
+        """Leave out the columns that begin no index, because each commit would read the whole table."""
+        if name not in self._sequences and (table := await self.schemas.describe_table(name)):
+            indexed = {*table.key[:1], *(column for index in table.indexes for column in index.columns[:1])}
+            sequences = await self.db.read_sequences(self.schemas.schema, name)
+            self._sequences[name] = [sequence for sequence in sequences if sequence.column in indexed]
+        await advance_sequences(self.db, self.schemas, name, self._sequences.get(name, ()))
+
     async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
         stale = dict[str, list[str]]()
         for transfer, names in transfers:
@@ -401,13 +445,16 @@ class Mirror(SinkPart):
 
     async def _swap_tables(self, transfer: RowTransfer, names: Sequence[str]) -> None:
         keys = {name: await self._find_stored_key(self._name_staging(name)) for name in names}
+        mover = RowMover(self.db, self.schemas)
         if transfer.starts_over:
             swapped = await transfer.swap_tables(replaces=True, whole=True)
-            await transfer.replace_rows(sorted({*names} - swapped), self._shards, first=False, keys=keys)
+            moves = await transfer.plan_replacements(sorted({*names} - swapped), self._shards, first=False, keys=keys)
+            for warning in await move_past_triggers(mover, moves):
+                self.schemas.context.warn(warning)
             await transfer.add_missing_keys()
         else:
             await transfer.swap_tables(replaces=False, whole=False)
-            await transfer.append_rows(self._shards, keys)
+            await mover.move_rows(await transfer.plan_appends(self._shards, keys))
         for name in names:
             if await self.ownership.is_table_shared(name):
                 await self.schemas.context.alert(
@@ -427,7 +474,9 @@ class Mirror(SinkPart):
     async def _record_swap(self, name: str) -> None:
         self._writers = {target: writer for target, writer in self._writers.items() if target.name != name}
         self._parents.pop(name, None)
+        self._sequences.pop(name, None)
         self.schemas.forget_table(name)
+        await advance_sequences(self.db, self.schemas, name)
         for claim in (TableClaim.OPENED, TableClaim.PUBLISHED):
             await self.ownership.add_claim(name, claim)
         await self.state.upsert_row(TABLES, {"run": self.context.run, "name": name, "staging": ""}, "run", "name")

@@ -6,7 +6,7 @@ table. If that step is missed, the next publish drops them.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from collect_node.plugin import Retryable, RunSummary
 from collect_node.plugin.runs import (
@@ -19,8 +19,10 @@ from collect_node.plugin.tables import (
     OnDelete,
 )
 from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
+from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
@@ -35,30 +37,39 @@ class SqlPublisher(SinkPart):
     transfer: RowTransfer
     run: RunSummary
     on_delete: OnDelete
+    _tables: Sequence[Row] = ()
+    """The name and the staging table of each table that the run fills."""
 
-    async def publish(self) -> None:
-        run = self.run
-        state = self.state
+    async def prepare(self) -> None:
+        """Do what must precede the transaction."""
         async with self.db.combine_statements():
-            tables = await state.select_rows(TABLES, "name, staging", run=run.run)
+            self._tables = await self.state.select_rows(TABLES, "name, staging", run=self.run.run)
             await self.ownership.refresh_claims()
-        await self._prepare_tables(tables)
-        async with self.db.transaction():
-            last_published = await state.read_last_published_run(run.generation)
-            publication = decide_publication(run, last_published)
-            if last_published is not None and publication is Publication.LATE:
-                await self._check_run_superseded(last_published)
-                return
-            await self._check_staging_complete()
-            if publication is Publication.DEFER:
-                return
-            await state.update_shard_status(run.run, run.shards, STAGED, MOVING)
-            await self._transfer_rows(tables, replaces=publication is Publication.REPLACE, first=last_published is None)
-            if run.replaces and run.complete and self.on_delete != "keep":
-                await self._sweep_missing_rows()
-            await state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
-            leftovers = await self.record_publication([name for name, _ in tables])
-        await self.drop_leftovers(leftovers)
+        await self._prepare_tables(self._tables)
+
+    async def plan_moves(self) -> list[TableMove] | None:
+        """Begin to publish, within the transaction. Returns None if the run is not to be published now."""
+        run = self.run
+        last_published = await self.state.read_last_published_run(run.generation)
+        publication = decide_publication(run, last_published)
+        if last_published is not None and publication is Publication.LATE:
+            await self._check_run_superseded(last_published)
+            return None
+        await self._check_staging_complete()
+        if publication is Publication.DEFER:
+            return None
+        await self.state.update_shard_status(run.run, run.shards, STAGED, MOVING)
+        return await self._plan_transfer(replaces=publication is Publication.REPLACE, first=last_published is None)
+
+    async def finish(self) -> Sequence[Row]:
+        """End the publish after the moves, within the transaction. Returns the result of `record_publication`."""
+        run = self.run
+        if run.complete:
+            await self.transfer.add_missing_keys()
+        if run.replaces and run.complete and self.on_delete != "keep":
+            await self._sweep_missing_rows()
+        await self.state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
+        return await self.record_publication([name for name, _ in self._tables])
 
     async def _prepare_tables(self, tables: Sequence[Row]) -> None:
         run = self.run
@@ -79,17 +90,18 @@ class SqlPublisher(SinkPart):
         """
         for name in names:
             await self.ownership.add_claim(name, TableClaim.PUBLISHED)
+            await advance_sequences(self.db, self.schemas, name)
         await self.verifier.record_counts()
         await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
         return await self.state.select_rows(TABLES, "run, name, staging")
 
-    async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
-        """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
+    async def _plan_transfer(self, *, replaces: bool, first: bool) -> list[TableMove]:
+        """Swap tables, or else plan to move the rows of the shards that are being published.
 
         A complete run that replaces also empties the tables that earlier runs have filled and that got no record now.
         """
         run = self.run
-        names = {name for name, staging in tables if staging}
+        names = {name for name, staging in self._tables if staging}
         where, values = self.state.build_where(run=run.run, published=MOVING)
         shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
         left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
@@ -102,11 +114,8 @@ class SqlPublisher(SinkPart):
                 earlier = await self.state.list_tables()
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
             keys = dict.fromkeys(names, run.key)
-            await self.transfer.replace_rows(sorted(names - swapped), shards, first=first, keys=keys)
-        else:
-            await self.transfer.append_rows(shards)
-        if run.complete:
-            await self.transfer.add_missing_keys()
+            return await self.transfer.plan_replacements(sorted(names - swapped), shards, first=first, keys=keys)
+        return await self.transfer.plan_appends(shards)
 
     async def _sweep_missing_rows(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
@@ -172,3 +181,17 @@ class SqlPublisher(SinkPart):
                 await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
                 for (name,) in await self.state.select_rows(TABLES, "name", run=self.run.run):
                     await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)
+
+
+async def publish_runs(
+    publishers: Sequence[SqlPublisher], move_rows: Callable[[Sequence[TableMove]], Awaitable[None]]
+) -> None:
+    """Publish runs in one transaction. The publishers share a connection, and parents precede their children."""
+    for publisher in publishers:
+        await publisher.prepare()
+    async with publishers[0].db.transaction():
+        plans = {publisher: moves for publisher in publishers if (moves := await publisher.plan_moves()) is not None}
+        await move_rows([move for moves in plans.values() for move in moves])
+        leftovers = {publisher: await publisher.finish() for publisher in reversed(plans)}
+    for publisher, tables in leftovers.items():
+        await publisher.drop_leftovers(tables)

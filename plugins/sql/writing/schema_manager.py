@@ -183,14 +183,16 @@ class SchemaManager:
         """Find the foreign keys of a table, or with `incoming` those that refer to it."""
         own_schema, _ = self._db.locate_table(self.schema, name)
         pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
-        for key, schema, other, child, parent in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
-            pairs.setdefault((key, self._db.quote_table(schema or own_schema, other)), []).append((child, parent))
+        rows = await self._db.read_foreign_keys(self.schema, name, incoming=incoming)
+        for key, schema, other, child, parent, *is_partial in rows:
+            quoted = self._db.quote_table(schema or own_schema, other)
+            pairs.setdefault((key, quoted, any(is_partial)), []).append((child, parent))
         keys = []
-        for (_, other), parts in pairs.items():
+        for (_, other, partial), parts in pairs.items():
             child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
             columns, referenced = zip(*parts, strict=True)
-            keys.append(ForeignKey(child, columns, parent, referenced))
-        return keys
+            keys.append(ForeignKey(child, columns, parent, referenced, partial))
+        return [*dict.fromkeys(keys)]
 
     async def change_table(
         self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()

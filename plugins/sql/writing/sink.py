@@ -62,6 +62,7 @@ from plugins.capabilities import (
     HasReferences,
     InspectedTable,
     ReadsDefinitions,
+    References,
     RunsSql,
     SmallRun,
 )
@@ -80,10 +81,12 @@ from plugins.sql.url import load_dialects
 from plugins.sql.writing import small_tables
 from plugins.sql.writing.group_commit import commit_in_group
 from plugins.sql.writing.mirror import Mirror
+from plugins.sql.writing.moves import RowMover
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.publish import SqlPublisher
+from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.receipts import expand_receipt, is_receipt
+from plugins.sql.writing.related import RelatedTables, find_references
 from plugins.sql.writing.schema_manager import SchemaManager
 from plugins.sql.writing.single_commit import commit_and_publish
 from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
@@ -391,17 +394,21 @@ class SqlSink(
         return [*map(inspected.get, sinks)]
 
     async def publish(self, run: RunSummary) -> None:
-        await (await self._create_publisher(run)).publish()
+        publisher = await self._create_publisher(run)
+        await publish_runs([publisher], RowMover(publisher.db, self._schemas).move_rows)
+
+    async def publish_together(self, runs: Mapping[str, RunSummary]) -> None:
+        db = await self._ensure_connected(next(iter(runs.values())).task)
+        on_delete = choose_on_delete(self.options.on_delete, changes=False)
+        await RelatedTables(db, self.context, self._state.place, on_delete).publish(runs)
+        self._schemas.forget_table(self.options.table)
 
     @staticmethod
     def is_case_sensitive(options: SqlSinkOptions) -> bool:
         return options.parsed_url.dialect.case_sensitive
 
-    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
-        await self._ensure_connected(task)
-        exists = await self._schemas.describe_table(self.options.table) is not None
-        keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False) if exists else ()
-        return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
+    async def find_references(self, task: str) -> References:
+        return await find_references(await self._ensure_connected(task), self._schemas, self.options.table)
 
     async def read_definitions(self) -> Definitions:
         table = None if "{stream}" in self.options.table else self.options.table

@@ -206,6 +206,16 @@ class StateTables:
         """List the user's tables that the task's runs have filled, sorted."""
         return sorted({name for (name,) in await self.select_rows(TABLES, "name")})
 
+    async def list_unpublished_tables(self, run: str) -> list[str]:
+        """List the tables for which other streams of this run stage rows, and which they have not published yet."""
+        same = "task = staged.task AND target = staged.target AND published = staged.run"
+        statement = (
+            f"SELECT name FROM {self.quoted_names[TABLES]} AS staged "
+            f"WHERE task = {PLACEHOLDER} AND run = {PLACEHOLDER} "
+            f"AND staging <> '' AND NOT EXISTS (SELECT 1 FROM {self.quoted_names[TARGETS]} WHERE {same})"
+        )
+        return [name for (name,) in await self._db.fetch_rows(statement, self._scope["task"], run)]
+
     async def modify_rows(self, table: str, action: str, **where: Any) -> None:
         """Run an UPDATE or DELETE. `action` ends in a condition, and has {table} for the table."""
         text, values = self.build_where(**where)

@@ -1,7 +1,7 @@
-"""Moves staged rows into the user's tables. Deletes the rows that a run replaces or has not seen, and erased rows."""
+"""Prepares the user's tables for staged rows, and plans their moves. Deletes unseen and erased rows."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-import contextlib
+import functools
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
@@ -10,7 +10,6 @@ from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from collect_node.plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
-    explain_lost_values,
 )
 from plugins.sql.database import (
     EVERY_ROW,
@@ -25,12 +24,8 @@ from plugins.sql.database import (
     join_and,
 )
 from plugins.sql.writing import swap
-from plugins.sql.writing.constraints import (
-    check_foreign_key,
-    delete_rows,
-    find_incoming_foreign_keys,
-    find_referring_table,
-)
+from plugins.sql.writing.constraints import delete_rows, find_incoming_foreign_keys
+from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
@@ -163,7 +158,7 @@ class RowTransfer:
         for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
             staging, columns = self._staged[name]
             references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
-            if any(references) or await db.has_triggers(schemas.schema, name):
+            if any(references) or await db.read_triggers(schemas.schema, name):
                 raise Permanent(
                     f"table {name!r} needs new types or a new key, but has foreign keys or triggers; drop these, "
                     "run the task, and create them again",
@@ -195,37 +190,44 @@ class RowTransfer:
                 refusal = await swap.add_primary_key(self._ownership, name, key)
                 await swap.report_missing_key(self._ownership, name, key, refusal)
 
-    async def append_rows(self, shards: SqlCondition, keys: Mapping[str, Sequence[str]] | None = None) -> None:
-        """Add the staged rows of some shards. `shards`: a query for their names. `keys`: of the tables to upsert."""
-        names = [*self._staged]
-        for name in await find_incoming_foreign_keys(self._schemas, names) if len(names) > 1 else names:
-            await self._insert_staged_rows(name, shards, keys[name] if keys else ())
+    async def plan_appends(self, shards: SqlCondition, keys: Mapping[str, Sequence[str]] = {}) -> list[TableMove]:
+        """Plan to add the staged rows of shards. `shards`: a query for their names. `keys`: of tables to upsert."""
+        return [await self._plan_move(name, shards, keys.get(name, ())) for name in self._staged]
 
-    async def replace_rows(
+    async def plan_replacements(
         self, names: Sequence[str], shards: SqlCondition, *, first: bool, keys: Mapping[str, Sequence[str]]
-    ) -> None:
-        """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run.
+    ) -> list[TableMove]:
+        """Plan to replace the rows of these tables by their staged rows, if any. `first`: the task's first publish.
 
         `keys`: table -> the key of its upsert, which may share a table. It cannot tell its own rows from the others
         there, so it updates the rows with the same key and deletes none.
         """
-        existing = [name for name in names if await self._schemas.describe_table(name) is not None]
-        references = await find_incoming_foreign_keys(self._schemas, existing)
-        merge_keys = {}
-        for name, referring in reversed(references.items()):
+        moves = []
+        for name in [name for name in names if await self._schemas.describe_table(name) is not None]:
             if (key := keys.get(name)) and await self._ownership.is_table_shared(name):
-                merge_keys[name] = key
+                moves.append(await self._plan_move(name, shards, key))
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._check_table_empty(name)
-            filled = await self._ownership.list_filled_columns(name) if name in self._staged else []
-            redefined = name in self._redefined and await self._try_redefine_table(name, referring, upserts=bool(key))
-            merge_keys[name] = () if redefined else await self._delete_replaced_rows(name, referring, shards)
-            if filled and not merge_keys[name]:
-                self._schemas.context.warn(explain_lost_values(f"table {name}", filled))
-        for name in references:
-            if name in self._staged:
-                await self._insert_staged_rows(name, shards, merge_keys[name])
+            move = await self._plan_move(name, shards, ())
+            move.replaces = True
+            move.has_other_columns = name in self._staged and await self._has_other_columns(name)
+            move.filled_columns = await self._ownership.list_filled_columns(name) if name in self._staged else []
+            if name in self._redefined:
+                move.redefine = functools.partial(self._try_redefine_table, name, upserts=bool(key))
+            moves.append(move)
+        return moves
+
+    async def _plan_move(self, name: str, shards: SqlCondition, key: Sequence[str]) -> TableMove:
+        if name not in self._staged:
+            return TableMove(name=name)
+        return TableMove(
+            name=name,
+            staging=self._staged[name][0],
+            staged=SqlCondition(self._build_staged_from_clause(name, shards), shards.values),
+            columns=await self._match_columns(name),
+            key=key,
+        )
 
     async def _try_redefine_table(self, name: str, keys: Sequence[ForeignKey], *, upserts: bool) -> bool:
         """Empty a table and give it its new types. Returns False if that is not possible, but the old ones will do."""
@@ -275,67 +277,12 @@ class RowTransfer:
         if await self._schemas.has_own_rows(table):
             raise build_foreign_rows_error(f"table {table!r} of {self._db.label}")
 
-    async def _delete_replaced_rows(
-        self, table: str, keys: Sequence[ForeignKey], shards: SqlCondition
-    ) -> Sequence[str]:
-        """Delete the rows of earlier runs.
-
-        Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
-        columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
-        """
-        quoted_name = self._schemas.quote_table(table)
-        where = self._schemas.own_rows
-        key = await self._choose_merge_key(table, keys) if table in self._staged else ()
-        if key:
-            columns = await self._match_columns(table)
-            same = []
-            for field in {*key, *(column for foreign_key in keys for column in foreign_key.referenced)} & {*columns}:
-                pair = (f"staged.{columns[field].quoted}", f"{quoted_name}.{self._db.quote_name(field)}")
-                same.append(" = ".join(pair))
-                if columns[field].kind == "text":
-                    same.append(" = ".join(map(self._db.exact_text.format, pair)))
-            rows = self._build_staged_from_clause(table, shards)
-            missing = SqlCondition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
-            where = join_and([where, missing])
-        await delete_rows(self._db, quoted_name, keys, where)
-        return key
-
-    async def _choose_merge_key(self, name: str, keys: Sequence[ForeignKey]) -> Sequence[str]:
-        """Choose a unique key that the task writes, if rows should be updated in place.
-
-        With a second unique index, two rows could not swap their values in place. So only a reference justifies that.
-        """
-        table = await self._schemas.describe_table(name)
+    async def _has_other_columns(self, name: str) -> bool:
+        table = await self._describe_existing_table(name)
         rules = await self._schemas.read_write_rules(name)
-        assert table is not None
         own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
-        has_others = any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
-        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(
-            self._db, keys, self._schemas.own_rows
-        ):
-            columns = await self._match_columns(name)
-            return next((names for names in self._schemas.list_unique_keys(table) if {*names} <= {*columns}), ())
-        return ()
-
-    async def _insert_staged_rows(self, table: str, shards: SqlCondition, key: Sequence[str]) -> None:
-        """Copy the staged rows. With a `key`, update the rows that have it already."""
-        db = self._db
-        columns = await self._match_columns(table)
-        aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(columns.values()))
-        rows = f"SELECT * FROM (SELECT {aliased} {self._build_staged_from_clause(table, shards)}) AS moved WHERE 1 = 1"
-        frozen = (await self._schemas.read_write_rules(table)).frozen
-        updated = [column for column in columns if column not in frozen]
-        end = db.build_changing_upsert_clause(self._schemas.schema, table, updated, key) if key else ""
-        into = db.build_insert_prefix(self._schemas.quote_table(table), db.quote_columns(columns))
-        keys = await self._schemas.find_foreign_keys(table, incoming=False)
-        staged = SqlCondition(self._build_staged_from_clause(table, shards), shards.values)
-        recursive = any(foreign_key.parent == foreign_key.child for foreign_key in keys)
-        checkable = all({*foreign_key.columns} <= {*columns} for foreign_key in keys)
-        async with db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended:
-            await db.execute(f"{into} {rows} {end}", *shards.values)
-        for foreign_key in keys if suspended else ():
-            await check_foreign_key(db, foreign_key, staged)
+        return any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
 
     async def _match_columns(self, name: str) -> Mapping[str, Column]:
         """Map the names of the table's columns to the staged columns that fill them."""

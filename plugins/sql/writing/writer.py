@@ -11,7 +11,7 @@ import hashlib
 import operator
 import random
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -47,6 +47,7 @@ from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
 from plugins.sql.writing.swap import plan_swap
+from plugins.sql.writing.triggers import warn_of_assignments
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -122,6 +123,7 @@ class Destination(msgspec.Struct):
     standalone: bool = False
     check: StagingCheck | None = None
     references: Sequence[ForeignKey] = ()
+    triggers_checked: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -403,6 +405,8 @@ class ShardWriter(SinkPart):
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
         await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
+        if known and not (self.replaces and self.staged) and any(field.native for field in batch.schema.fields):
+            await self._check_triggers(name, names)
         constrained = self.context.mode != "append" and not self.context.mixes_streams
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
         key = key if {*key} <= names else ()
@@ -429,6 +433,13 @@ class ShardWriter(SinkPart):
             await self._choose_staging_check(name)
         self._changed_values += fitted.changed
         return fitted
+
+    async def _check_triggers(self, name: str, fields: Collection[str]) -> None:
+        """Warn once if triggers may change the rows of a source that is a database."""
+        destination = self._destinations[name]
+        if not destination.triggers_checked:
+            destination.triggers_checked = True
+            await warn_of_assignments(self.db, self.schemas, name, fields)
 
     async def _fit_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
         try:
@@ -529,7 +540,8 @@ class ShardWriter(SinkPart):
     async def _may_receive_rows(self, quoted_name: str) -> bool:
         """Tell whether the run may bring rows for this table too. They are not there before it is published."""
         if not self.table_per_stream:
-            return False
+            unpublished = await self.state.list_unpublished_tables(self.context.run)
+            return quoted_name in map(self.schemas.quote_table, unpublished)
         if quoted_name in map(self.schemas.quote_table, await self.state.list_tables()):
             return True
         return not await self.db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")

@@ -365,7 +365,7 @@ def test_foreign_keys_in_the_sink_decide_the_order_of_the_streams(shop: Shop, mo
     shop.execute(tables, "copy.db")
     shop.submit(mode + TO_TABLES)
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 300); INSERT INTO items VALUES (3, 1, 1, 9)")
-    assert "runs after orders" in shop.run()["items"]["warnings"][0]
+    assert not shop.run()["items"].get("warnings")
     shop.check_tables("orders", "items")
     if not mode:
         shop.execute("DELETE FROM items WHERE order_id = 1; DELETE FROM orders WHERE id = 1")

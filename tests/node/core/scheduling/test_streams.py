@@ -116,3 +116,48 @@ def test_shards_that_a_sink_has_lost_run_again() -> None:
     assert end_job([desk], "a/(publish)").records == 4
     end_job([desk], "b/0", "failed", retryable=False)
     assert (desk.run_state(task), read_cursors(desk, task)) == ("partial", {"a": 4, "b": None})
+
+
+def plan_related_streams(desks: list[CoreHarness], *streams: StreamPlan) -> str:
+    (task,) = desks[0].submit(make_spec("many", **INCREMENTAL))
+    advance_all(desks, 1)
+    desk = next(desk for desk in desks if desk.find_jobs("plan"))
+    keys = [key for stream in streams for key in (make_shard_key(stream.name, "0"), make_publish_key(stream.name))]
+    desk.end_job(
+        desk.only_job("plan"), "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=streams
+    )
+    advance_all(desks, 0.5)
+    return task
+
+
+def list_running_shards(desks: list[CoreHarness]) -> list[str]:
+    return sorted(job.key.shard for desk in desks for job in desk.jobs.values())
+
+
+def test_a_cycle_is_published_by_one_job_also_under_a_new_steward() -> None:
+    desks = make_mesh("a", "b", "c")
+    cycle = [StreamPlan("a", together=True), StreamPlan("b", after=["a"], together=True)]
+    task = plan_related_streams(desks, *cycle, StreamPlan("c", after=["b"]))
+    end_job(desks, "a/0", written=1)
+    end_job(desks, "b/0", written=2)
+    assert list_running_shards(desks) == ["c/0"]
+    rest = fail_over(desks, find_steward(desks, task))
+    advance_all(rest, 10)
+    end_job(rest, "c/0", written=3)
+    assert list_running_shards(rest) == ["a/(publish)"]
+    assert [job.records for job in end_job(rest, "a/(publish)").related] == [2, 3]
+    assert [end_job(rest, key).related for key in ("b/(publish)", "c/(publish)")] == [(), ()]
+    assert rest[0].run_state(task) == "succeeded"
+
+
+def test_a_refused_parent_is_published_with_the_children_that_were_read() -> None:
+    desks = make_mesh("a")
+    task = plan_related_streams(desks, StreamPlan("a"), StreamPlan("b", after=["a"]), StreamPlan("c", after=["a"]))
+    end_job(desks, "a/0", written=1)
+    end_job(desks, "a/(publish)", "failed", error="refused", retryable=False)
+    end_job(desks, "b/0", written=2)
+    end_job(desks, "c/0", "failed", error="unreadable", retryable=False)
+    leader = end_job(desks, "a/(publish)", "failed", error="refused", retryable=False)
+    assert [job.key.shard for job in leader.related] == ["b/(publish)"]
+    end_job(desks, "b/(publish)")
+    assert desks[0].run_state(task) == "partial"

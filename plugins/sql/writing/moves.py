@@ -1,0 +1,217 @@
+"""Moves staged rows into several tables of the user, in an order that their foreign keys and triggers allow.
+
+Rows are deleted from children before parents, and inserted into parents before children. Tables that refer to each
+other in a cycle are changed in one step, after which their foreign keys must hold. No constraint or trigger is dropped
+or disabled for that, so it needs no special privilege, and a crash leaves nothing to restore.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+import dataclasses
+import graphlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+from collect_node.plugin.tables import explain_lost_values
+from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, join_and
+from plugins.sql.writing.constraints import Deletion, check_foreign_key, delete_together, find_blocking_key
+from plugins.sql.writing.schema_manager import SchemaManager
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class TableMove:
+    """What a publish does to one table of the user.
+
+    Attributes:
+        name: The table.
+        staging: Its staging table; "" if the run has no rows for it.
+        staged: FROM and WHERE of the staged rows, with the alias `staged`.
+        columns: The name of a column of the table -> the staged column that fills it.
+        key: A staged row updates the row that has the same values in these columns. Empty: it is inserted.
+        replaces: The rows that are not staged are deleted.
+        has_other_columns: The table has columns that the task does not write.
+        filled_columns: Those of them in which somebody has stored values.
+        redefine: Empties the table and gives it new types. Returns False if the table stays as it is.
+
+    """
+
+    name: str
+    staging: str = ""
+    staged: SqlCondition = EVERY_ROW
+    columns: Mapping[str, Column] = dataclasses.field(default_factory=dict)
+    key: Sequence[str] = ()
+    replaces: bool = False
+    has_other_columns: bool = False
+    filled_columns: Sequence[str] = ()
+    redefine: Callable[[Sequence[ForeignKey]], Awaitable[bool]] | None = None
+
+
+@dataclasses.dataclass(eq=False)
+class RowMover:
+    """Carries out moves. Needs a transaction.
+
+    `keeps_rows`: update the rows of all referenced tables in place. That spares unchanged rows, but fails if two rows
+    swap the values of a unique index.
+    """
+
+    db: Database
+    schemas: SchemaManager
+    keeps_rows: bool = False
+    _incoming: dict[str, Sequence[ForeignKey]] = dataclasses.field(default_factory=dict)
+    _moved: set[str] = dataclasses.field(default_factory=set)
+    """The quoted names of all tables."""
+
+    async def move_rows(self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]] = {}) -> None:
+        """Raise Permanent if the database refuses. `triggered`: table -> the tables whose triggers write into it."""
+        self._moved = {self.schemas.quote_table(move.name) for move in moves}
+        for move in moves:
+            if move.replaces or len(moves) > 1:
+                self._incoming[move.name] = await self.schemas.find_foreign_keys(move.name, incoming=True)
+        steps = self._order_moves(moves, triggered)
+        postponed = {}
+        for step in reversed(steps):
+            postponed[step] = await self._delete_replaced_rows(step)
+        for step in steps:
+            if any(move.name in triggered for move in step):  # the triggers have run by now
+                postponed[step] = await self._delete_replaced_rows(step)
+            await self._insert_staged_rows([move for move in step if move.staging])
+        for step in reversed(steps):
+            await delete_together(self.db, postponed[step])
+        for move in moves:
+            if move.filled_columns and not move.key:
+                self.schemas.context.warn(explain_lost_values(f"table {move.name}", move.filled_columns))
+
+    async def restore_values(self, move: TableMove) -> None:
+        """Give the moved rows their staged values again, if they have a key. An upsert would fire INSERT triggers."""
+        db = self.db
+        table = self.schemas.quote_table(move.name)
+        key = await self._choose_merge_key(move)
+        kept = {*key, *(await self.schemas.read_write_rules(move.name)).frozen}
+        staged = {name: f"staged.{column.quoted}" for name, column in move.columns.items()}
+        values = {name: value for name, value in staged.items() if name not in kept}
+        if key and values:
+            stored = {name: f"{table}.{db.quote_name(name)}" for name in staged}
+            conditions = [f"{stored[name]} = {staged[name]}" for name in key]
+            conditions.append(db.build_row_difference([stored[name] for name in values], [*values.values()]) or "1 = 1")
+            other = f"{self.schemas.quote_table(move.staging)} AS staged"
+            assignments = {db.quote_name(name): value for name, value in values.items()}
+            await db.execute(db.build_joined_update(table, other, " AND ".join(conditions), assignments))
+
+    def _order_moves(
+        self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]]
+    ) -> list[tuple[TableMove, ...]]:
+        """Return the steps, parents first. A step has one table, or all tables of a cycle."""
+        by_name = {self.schemas.quote_table(move.name): move for move in moves}
+        references = [
+            (by_name[key.child], move)
+            for move in moves
+            for key in self._incoming.get(move.name, ())
+            if key.child in by_name
+        ]
+        writes = [
+            (move, by_name[writer])
+            for move in moves
+            for writer in map(self.schemas.quote_table, triggered.get(move.name, ()))
+            if writer in by_name
+        ]
+        steps: dict[TableMove, tuple[TableMove, ...]] = {move: (move,) for move in moves}
+        while True:
+            sorter = graphlib.TopologicalSorter[tuple[TableMove, ...]](dict.fromkeys(steps.values(), ()))
+            for later, earlier in (*references, *writes):
+                if steps[later] != steps[earlier]:
+                    sorter.add(steps[later], steps[earlier])
+            try:
+                return [*sorter.static_order()]
+            except graphlib.CycleError as error:
+                cycle = tuple(move for step in error.args[1][1:] for move in step)
+            if within := [write for write in writes if {*write} <= {*cycle}]:  # a foreign key outranks a trigger
+                writes.remove(within[0])
+            else:
+                steps |= dict.fromkeys(cycle, cycle)
+
+    async def _delete_replaced_rows(self, step: Sequence[TableMove]) -> list[Deletion]:
+        """Delete the rows of earlier runs. Returns the deletions that must wait until other rows have been updated.
+
+        Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
+        columns of the user.
+        """
+        moves = [move for move in step if move.replaces and not await self._try_redefine_table(move)]
+        deletions = [self._build_deletion(move, ()) for move in moves]
+        in_place = await self._should_update_in_place(moves, deletions)
+        for move in moves:
+            move.key = await self._choose_merge_key(move) if in_place else ()
+        deletions = [self._build_deletion(move, move.key) for move in moves]
+        if self._has_moved_referrers(deletions) and await find_blocking_key(self.db, deletions):
+            outside = [
+                deletion._replace(keys=[key for key in deletion.keys if key.child not in self._moved])
+                for deletion in deletions
+            ]
+            if all(move.key or not move.staging for move in moves) and not await find_blocking_key(self.db, outside):
+                return deletions
+        await delete_together(self.db, deletions)
+        return []
+
+    def _has_moved_referrers(self, deletions: Sequence[Deletion]) -> bool:
+        return any(key.child in self._moved for deletion in deletions for key in deletion.keys)
+
+    async def _try_redefine_table(self, move: TableMove) -> bool:
+        redefine = move.redefine
+        move.redefine = None
+        return redefine is not None and await redefine(self._incoming[move.name])
+
+    async def _should_update_in_place(self, moves: Sequence[TableMove], deletions: Sequence[Deletion]) -> bool:
+        """With a second unique index, two rows could not swap their values in place. Only a reference justifies it."""
+        staged = [move for move in moves if move.staging]
+        for move in staged:
+            if move.has_other_columns and (await self.schemas.read_write_rules(move.name)).unique_indexes <= 1:
+                return True
+            keeps_rows = self.keeps_rows or (move.filled_columns and len(self._moved) > 1)
+            if keeps_rows and self._incoming[move.name] and await self.schemas.has_own_rows(move.name):
+                return True
+        return bool(staged and await find_blocking_key(self.db, deletions))
+
+    async def _choose_merge_key(self, move: TableMove) -> Sequence[str]:
+        """Choose a unique key that the task writes."""
+        table = await self.schemas.describe_table(move.name)
+        assert table is not None
+        return next((names for names in self.schemas.list_unique_keys(table) if {*names} <= {*move.columns}), ())
+
+    def _build_deletion(self, move: TableMove, key: Sequence[str]) -> Deletion:
+        """Select the rows that no staged row updates by this key."""
+        table = self.schemas.quote_table(move.name)
+        keys = self._incoming[move.name]
+        if not key:
+            return Deletion(table, keys, self.schemas.own_rows)
+        same = []
+        referenced = {column for foreign_key in keys for column in foreign_key.referenced}
+        for name in sorted({*key, *referenced} & {*move.columns}):
+            pair = (f"staged.{move.columns[name].quoted}", f"{table}.{self.db.quote_name(name)}")
+            same.append(" = ".join(pair))
+            if move.columns[name].kind == "text":
+                same.append(" = ".join(map(self.db.exact_text.format, pair)))
+        missing = SqlCondition(f"NOT EXISTS (SELECT 1 {move.staged.text} AND {' AND '.join(same)})", move.staged.values)
+        return Deletion(table, keys, join_and([self.schemas.own_rows, missing]))
+
+    async def _insert_staged_rows(self, moves: Sequence[TableMove]) -> None:
+        db = self.db
+        inserts = [await self._build_insert(move) for move in moves]
+        keys = [
+            (move, key) for move in moves for key in await self.schemas.find_foreign_keys(move.name, incoming=False)
+        ]
+        recursive = any(key.parent == key.child for _, key in keys)
+        checkable = all({*key.columns} <= {*move.columns} for move, key in keys)
+        suspends = len(moves) > 1 or (recursive and checkable) or (keys and not db.enforces_foreign_keys)
+        async with db.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
+            await db.execute_together(inserts)
+        for move, key in keys if suspended else ():
+            stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
+            await check_foreign_key(db, key, move.staged if {*key.columns} <= {*move.columns} else stored)
+
+    async def _build_insert(self, move: TableMove) -> SqlCondition:
+        db = self.db
+        aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(move.columns.values()))
+        rows = f"SELECT * FROM (SELECT {aliased} {move.staged.text}) AS moved WHERE 1 = 1"
+        frozen = (await self.schemas.read_write_rules(move.name)).frozen
+        updated = [column for column in move.columns if column not in frozen]
+        end = db.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key) if move.key else ""
+        into = db.build_insert_prefix(self.schemas.quote_table(move.name), db.quote_columns(move.columns))
+        return SqlCondition(f"{into} {rows} {end}", move.staged.values)

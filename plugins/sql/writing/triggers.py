@@ -1,0 +1,83 @@
+"""Keeps the triggers of the user's tables from making a copy of a database differ from its source unnoticed.
+
+Triggers always fire. After a full run of several tables, each table is compared with its staged rows. If a trigger has
+changed it, the staged rows are written once more, as an ordinary update. What differs even then is reported.
+"""
+
+import re
+from collections.abc import Collection, Sequence
+
+from plugins.sql.database import Database, find_assigned_columns
+from plugins.sql.writing.moves import RowMover, TableMove
+from plugins.sql.writing.schema_manager import SchemaManager
+
+_WRITE = re.compile(
+    r"""\b(?:into|update(?:\s+or\s+\w+)?|delete\s+from)\s+(?:only\s+)?(?:(?:"[^"]+"|`[^`]+`|\w+)\.)?"""
+    r"""(?:"([^"]+)"|`([^`]+)`|\[([^\]]+)\]|(\w+))""",
+    re.IGNORECASE,
+)
+_REMEDY = "for an exact copy, disable or drop it while the task runs"
+
+
+def find_written_tables(code: str) -> set[str]:
+    """Find the names of the tables that the code of a trigger appears to write, in lower case and without schemas."""
+    return {"".join(parts).lower() for parts in _WRITE.findall(code)}
+
+
+def strip_schema(name: str) -> str:
+    """Spell the name of a table as `find_written_tables` does."""
+    return name.rpartition(".")[2].lower()
+
+
+async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> list[str]:
+    """Carry out the moves, and undo what triggers do to the copied values. Returns a warning for each that stays."""
+    db = mover.db
+    schemas = mover.schemas
+    triggers = {move.name: await db.read_triggers(schemas.schema, move.name) for move in moves}
+    written = {name: find_written_tables("\n".join(code for _, code in rows)) for name, rows in triggers.items()}
+    writers = {name: [other for other in written if strip_schema(name) in written[other]] for name in triggers}
+    triggered = {name: others for name in writers if (others := {*writers[name]} - {name})}
+    await mover.move_rows(moves, triggered)
+    if not any(triggers.values()):
+        return []
+    compared = [move for move in moves if move.replaces and move.staging]
+    if changed := [move for move in compared if await _has_changed_values(db, schemas, move, move.columns)]:
+        for move in changed:
+            await mover.restore_values(move)
+        again = [move for move in moves if move.replaces and move.name in triggered]
+        await RowMover(db, schemas).move_rows(again, triggered)
+        changed = [move for move in compared if await _has_changed_values(db, schemas, move, move.columns)]
+    warnings = []
+    for move in changed:
+        columns = [name for name in move.columns if await _has_changed_values(db, schemas, move, [name])]
+        names = sorted({name for table in (move.name, *writers[move.name]) for name, _ in triggers[table]})
+        culprit = f"the trigger {' or '.join(names)}" if names else "a trigger of another table"
+        warnings.append(
+            f"table {move.name} differs from its source in {', '.join(columns)} because of {culprit}; {_REMEDY}"
+        )
+    return warnings
+
+
+async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableMove, names: Collection[str]) -> bool:
+    """Compare some columns of a table with its staging table. Values of different types cannot be compared."""
+    table = await schemas.describe_table(move.name)
+    assert table is not None
+    comparable = [name for name in names if table.columns[name].value_type == move.columns[name].value_type]
+    if not comparable or schemas.site:
+        return False
+    stored = await db.digest_table(schemas.quote_table(move.name), [table.columns[name] for name in comparable])
+    staged = await db.digest_table(schemas.quote_table(move.staging), [move.columns[name] for name in comparable])
+    return stored != staged
+
+
+async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, fields: Collection[str]) -> None:
+    """Warn if a trigger appears to set one of these columns. It is for writes that cannot be compared afterwards."""
+    for trigger, code in await db.read_triggers(schemas.schema, name):
+        assigned = find_assigned_columns(code)
+        if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
+            assigned |= {*re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower())}
+        if columns := sorted(field for field in fields if field.lower() in assigned):
+            schemas.context.warn(
+                f"the trigger {trigger} of table {name} sets {', '.join(columns)}, so the copy may differ from its "
+                f"source; {_REMEDY}"
+            )
