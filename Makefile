@@ -22,7 +22,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo demo-sites test test-all check fmt docs docs-serve servers sim chaos bench
-.PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators
+.PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
 
 help:
@@ -177,6 +177,14 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 orchestrators: $(VENV)/ready .venv-airflow/ready .venv-dagster/ready
 	for tool in airflow dagster; do .venv-$$tool/bin/python -m pip install --quiet ./collect_node || exit 1; done
 	$(BIN)/python -m pytest -q -s tests/orchestrators.py $(PYTEST_ARGS)
+
+# The drivers are not in $(VENV), where they would hide a missing dependency of the program.
+.venv-interop/drivers: | $(VENV)/ready
+	$(PIP) --target $@ pymysql pytz
+
+interop: $(VENV)/ready .venv-interop/drivers
+	$(BIN)/python -m pytest -v -rfEs --tb=short -o python_files='check_*.py' -o pythonpath=.venv-interop/drivers \
+		tests/interop -k '$(ONLY)' $(PYTEST_ARGS)
 
 outages: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/connectors/outages.py $(PYTEST_ARGS)

@@ -1,0 +1,9 @@
+"""Checks against other people's software and data, which they download. `make interop` runs them; CI does not.
+
+Each file `check_NAME.py` is a module of pytest, so a new one joins by its name, and `ONLY=NAME` selects it.
+
+    check_databases  copies real databases into five kinds of sinks, and into their own empty schemas
+    databases        creates these databases as their applications do
+    downloads        fetches Debian packages and PyPI applications, once
+    oracle           reads a source and its copy with each system's own driver, and compares all values
+"""

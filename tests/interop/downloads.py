@@ -1,0 +1,40 @@
+"""Fetches packages into `.venv-interop`, where they stay for the next run."""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.servers import ROOT, find_program
+
+CACHE = ROOT / ".venv-interop"
+
+
+def run_program(*command: str | Path, folder: Path | None = None, stdin: bytes = b"") -> str:
+    """Return the standard output. Fails with all output if the program does."""
+    done = subprocess.run(command, cwd=folder, input=stdin, capture_output=True, check=False)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode(errors="replace")[-3000:]
+    return done.stdout.decode()
+
+
+def unpack_debian_package(name: str) -> Path:
+    """Return the folder `usr` of a package, without installing it."""
+    folder = CACHE / "debian" / name
+    if not folder.exists():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
+            run_program(find_program("apt-get"), "download", name, folder=Path(scratch))
+            [package] = Path(scratch).glob("*.deb")
+            run_program("dpkg-deb", "--extract", package, Path(scratch, "files"))
+            Path(scratch, "files").rename(folder)
+    return folder / "usr"
+
+
+def install_application(name: str, *requirements: str) -> Path:
+    """Return the folder `bin` of a virtual environment that has these packages of PyPI."""
+    folder = CACHE / name
+    if not (folder / "ready").exists():
+        run_program(sys.executable, "-m", "venv", folder)
+        run_program(folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-compile", *requirements)
+        (folder / "ready").touch()
+    return folder / "bin"
