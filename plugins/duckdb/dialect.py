@@ -34,6 +34,7 @@ from plugins.sql.database import (
     TableIndex,
     TableName,
     TableSchema,
+    TableSequence,
     TableSurvey,
     WriteRules,
     digest_file_versions,
@@ -195,6 +196,31 @@ class Duckdb(Database):
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        return await self._read_catalogue("triggers", "trigger_name, sql", schema, name)
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
+        """The name of each sequence is a string literal."""
+        rows = await self._read_catalogue("columns", "column_name, column_default, numeric_precision", schema, name)
+        return [
+            TableSequence(column, match[1])
+            for column, default, digits in rows
+            if digits and (match := re.fullmatch(r"nextval\(('(?:[^']|'')+')\)", default or ""))
+        ]
+
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        """Draw two numbers, because the catalogue does not tell which of its sequences a default names."""
+        column = self.quote_name(sequence.column)
+        [[first, second]] = await self.fetch_rows(f"SELECT nextval({sequence.name}), nextval({sequence.name})")
+        extreme, reached = ("max", ">=") if second > first else ("min", "<=")
+        [[used]] = await self.fetch_rows(
+            f"SELECT {extreme}({column})::BIGINT FROM {table} WHERE {column} {reached} {first:d}"
+        )
+        if used is None:
+            await self.fetch_rows(f"SELECT setval({sequence.name}, {first:d}, false)")
+        else:
+            await self.fetch_rows(f"SELECT setval({sequence.name}, {used:d})")
 
     async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
         return await read_definitions(self, self._session, schema, table)

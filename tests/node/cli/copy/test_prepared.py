@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.cli.copy.conftest import COMMAND, read_result
-from tests.plugins.databases import ScratchDatabase, Session, connect_session, open_session
+from tests.plugins.databases import ScratchDatabase, Session, connect_session, open_session, query_file
 
 pytestmark = pytest.mark.slow
 SERVERS = ["postgresql", "mariadb", "sqlite"]
@@ -180,6 +180,16 @@ def test_mariadb_keeps_an_id_of_zero_and_advances_its_sequences(open_database: O
     sink.run("INSERT INTO t VALUES ()")
     zero, seven, (new_id, new_number) = sink.run("SELECT * FROM t ORDER BY a")
     assert (zero, seven, new_id > 7, new_number) == ((0, 1), (7, 20), True, 21)
+
+
+def test_duckdb_advances_its_sequences(open_database: OpenDatabase) -> None:
+    source = open_database("sqlite")
+    run_all(source, "CREATE TABLE t (a int PRIMARY KEY, b int)", "INSERT INTO t VALUES (7, 20)")
+    sink = Path("copy.duckdb")
+    table = "CREATE TABLE t (a int PRIMARY KEY DEFAULT nextval('s'), b int DEFAULT nextval('ahead'))"
+    query_file(sink, f"CREATE SEQUENCE s; CREATE SEQUENCE ahead START 500; {table}")
+    read_result(source.url, str(sink))
+    assert query_file(sink, "INSERT INTO t DEFAULT VALUES RETURNING a, b") == [(8, 500)]
 
 
 def test_a_mirror_fills_cycles_and_partitions_and_advances_sequences(open_database: OpenDatabase) -> None:
