@@ -529,9 +529,8 @@ class Postgresql(ServerDatabase):
             return {}
         async with self.combine_statements():
             sources = [self.quote_table(schema, name) for name in names]
-            existing = [
-                (names[place - 1], oid, width) for place, oid, width in await self.fetch_rows(_RELATIONS, sources)
-            ]
+            relations = await self.fetch_rows(_RELATIONS, sources)
+            existing = [(names[place - 1], oid, width) for place, oid, width, _ in relations]
             if not existing:
                 return {}
             # The columns come first, because the locks of that statement keep others from adding one.
@@ -542,8 +541,16 @@ class Postgresql(ServerDatabase):
             details = group_rows(await self.fetch_rows(_COLUMN_DETAILS, oids))
             indexes = group_rows(await self.fetch_rows(_INDEXES, oids))
             parents = {oid for (oid,) in await self.fetch_rows(_PARENT_TABLES, oids)}
+        user_rows = {
+            oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
+            for place, oid, _, clause in relations
+            if clause and schema == ALL_SCHEMAS
+        }
         return {
-            name: _build_table_schema(columns, details[oid], indexes[oid], inherited=oid in parents)
+            name: msgspec.structs.replace(
+                _build_table_schema(columns, details[oid], indexes[oid], inherited=oid in parents),
+                user_rows=user_rows.get(oid, ""),
+            )
             for (name, oid, _), columns in zip(existing, described, strict=True)
         }
 
@@ -991,13 +998,15 @@ SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef
                   ORDER BY attnum)
 FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
 _RELATIONS = f"""
-SELECT place, oid::int8, relnatts FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
-JOIN pg_class ON oid = to_regclass(name)"""
+SELECT place, oid::int8, relnatts, (
+  SELECT max(extcondition[array_position(extconfig, pg_class.oid)]) FROM pg_extension)
+FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place) JOIN pg_class ON oid = to_regclass(name)"""
 _PLAIN_TABLES = f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
 JOIN pg_class ON oid = to_regclass(name)
 WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR relispartition OR relrowsecurity)
-  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))"""
+  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))
+  AND NOT EXISTS (SELECT FROM pg_extension WHERE pg_class.oid = ANY(extconfig))"""
 """A foreign key gives triggers to both of its tables. A default may come from a sequence."""
 _COLUMN_DETAILS = f"""
 SELECT attrelid::int8, attname, atttypmod, attnotnull, attndims FROM pg_attribute

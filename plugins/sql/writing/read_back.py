@@ -127,11 +127,13 @@ class TableCopy(SinkPart):
 
     async def _select_live_rows(self) -> list[SqlCondition]:
         columns = await self.schemas.describe_columns(self.name)
+        table = await self.schemas.describe_table(self.name)
+        live = [SqlCondition(table.user_rows)] if table and table.user_rows else []
         if self.on_delete == "soft_delete" and DELETED_AT in columns:
-            return [SqlCondition(f"{DELETED_AT} IS NULL")]
+            live.append(SqlCondition(f"{DELETED_AT} IS NULL"))
         if self.on_delete == "keep" and CHANGE in columns:
-            return [SqlCondition(f"{CHANGE} IS NULL OR {CHANGE} <> 'delete'")]
-        return []
+            live.append(SqlCondition(f"{CHANGE} IS NULL OR {CHANGE} <> 'delete'"))
+        return live
 
     async def _select_rows(self, selection: RowSelection) -> list[SqlCondition]:
         """Return one condition for each statement. SQLite may hold a value in any spelling, which only a scan finds."""

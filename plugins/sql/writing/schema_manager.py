@@ -49,8 +49,8 @@ class SchemaManager:
     """The tables of one schema, or of all if their names are qualified. `context`: that of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
-    selects the rows that the sink may count and delete: those of its `site`, or all rows. `declarations`: a cache for
-    `resolve_field` that several instances share.
+    selects the rows that the sink may count and delete: those of its `site`, the user's rows once it has described a
+    table of an extension, or all rows. `declarations`: a cache for `resolve_field` that several instances share.
     """
 
     def __init__(
@@ -99,6 +99,8 @@ class SchemaManager:
             async with self._db.combine_statements():
                 if table := await self._db.describe_table(self.schema, name):
                     self._require_site_column(name, table)
+                    if table.user_rows and name == self.context.options.table:
+                        self.own_rows = SqlCondition(table.user_rows)
                     self._tables[name] = table
         return self._tables.get(name)
 

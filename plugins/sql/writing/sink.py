@@ -425,8 +425,10 @@ class SqlSink(
             return SinkContent()
         db = await connect_database(self.context, allow_hidden_rows=True)
         try:
-            exists = await db.describe_table(schema, name) is not None
-            has_rows = exists and bool(await db.fetch_rows(f"SELECT 1 FROM {db.quote_table(schema, name)} LIMIT 1"))  # noqa: S608 -- quoted
+            table = await db.describe_table(schema, name)
+            where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
+            first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
+            has_rows = table is not None and bool(await db.fetch_rows(first_row))
             place = await locate_state(db, schema)
             if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)

@@ -256,7 +256,7 @@ class RowTransfer:
 
     async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        own = self._schemas.own_rows
+        own = self._schemas.own_rows if self._schemas.site else EVERY_ROW  # it also applies to the table of keys
         key_names = {name: name_key_table(self._ownership, name, run.key) for name in names}
         key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]

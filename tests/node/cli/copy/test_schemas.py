@@ -89,19 +89,33 @@ def test_a_database_is_not_copied_into_itself(postgresql: str) -> None:
     assert read_result(shop, shop, "--schema", "sales", "--sink-table", "a.{stream}").rows == 1
 
 
+EXTENSION = """
+    CREATE EXTENSION citext; CREATE SCHEMA geo;
+    CREATE TABLE geo.fixed AS SELECT 1 AS id; CREATE TABLE geo.unused AS SELECT 1 AS id;
+    CREATE TABLE geo.systems (id int PRIMARY KEY); INSERT INTO geo.systems SELECT generate_series(1, 3000, 2);
+    ALTER EXTENSION citext ADD TABLE geo.fixed; ALTER EXTENSION citext ADD TABLE geo.unused;
+    ALTER EXTENSION citext ADD TABLE geo.systems;
+    UPDATE pg_extension SET extconfig = ARRAY['geo.systems', 'geo.unused']::regclass[]::oid[],
+      extcondition = ARRAY['WHERE id % 2 = 0', 'WHERE id > 1'] WHERE extname = 'citext';
+"""
+"""The catalogue is changed as `pg_extension_config_dump` does it, which only an extension's script may call."""
+ADDED_ROWS = "INSERT INTO geo.systems SELECT generate_series(2, 3000, 2); CREATE TABLE places AS SELECT 1 AS id;"
+
+
+def test_an_extension_keeps_its_rows_in_the_sink(postgresql: str) -> None:
+    shop = create_database(postgresql, EXTENSION + ADDED_ROWS)
+    copy = create_database(postgresql, EXTENSION)
+    rows = "SELECT id FROM geo.systems ORDER BY id"
+    for removed in (2, 4):
+        run_psql(shop, f"DELETE FROM geo.systems WHERE id = {removed}")
+        assert not read_result(shop, copy).warnings
+        assert run_psql(copy, rows) == run_psql(shop, rows)
+    compared = run_diff(shop, copy)
+    assert compared.returncode == 0, compared.stdout
+
+
 def test_only_the_users_rows_of_an_extension_are_copied(postgresql: str) -> None:
-    """The catalogue is changed as `pg_extension_config_dump` does it, which only an extension's script may call."""
-    shop = create_database(
-        postgresql,
-        """CREATE EXTENSION citext; CREATE SCHEMA geo; CREATE SCHEMA hr CREATE TABLE pay (a int);
-        CREATE TABLE geo.fixed AS SELECT 1 AS id; CREATE TABLE geo.unused AS SELECT 1 AS id;
-        CREATE TABLE geo.systems (id int PRIMARY KEY); INSERT INTO geo.systems SELECT generate_series(1, 3000);
-        ALTER EXTENSION citext ADD TABLE geo.fixed; ALTER EXTENSION citext ADD TABLE geo.unused;
-        ALTER EXTENSION citext ADD TABLE geo.systems;
-        UPDATE pg_extension SET extconfig = ARRAY['geo.systems', 'geo.unused']::regclass[]::oid[],
-          extcondition = ARRAY['WHERE id % 2 = 0', 'WHERE id > 1'] WHERE extname = 'citext';
-        CREATE TABLE places AS SELECT 1 AS id""",
-    )
+    shop = create_database(postgresql, f"{EXTENSION} {ADDED_ROWS} CREATE SCHEMA hr CREATE TABLE pay (a int)")
     reader = shop.rpartition("/")[2]
     run_psql(shop, f"CREATE USER {reader}; GRANT USAGE ON SCHEMA geo TO {reader}")
     run_psql(shop, f"GRANT SELECT ON ALL TABLES IN SCHEMA public, geo TO {reader}")
