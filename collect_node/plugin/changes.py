@@ -16,8 +16,8 @@ a history: all records in order, and a record with `_change` "truncate" or "relo
 records of a history also have `_table`, and `_sequence`, a number that rises from each record to the next.
 """
 
-from collections.abc import Callable
-from typing import Any, Literal
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, Protocol
 
 import msgspec
 
@@ -73,6 +73,34 @@ class TableRules(msgspec.Struct, frozen=True, kw_only=True):
     needs_full_rows: bool = False
 
 
+class RowCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The rows that a task has put into the mirror of a table since its last load, and those that it has deleted.
+
+    `is_estimate`: the effect of some changes is unknown.
+    """
+
+    added: int = 0
+    removed: int = 0
+    is_estimate: bool = False
+
+    @property
+    def rows(self) -> int:
+        return self.added - self.removed
+
+
+class MirrorCounter(Protocol):
+    """The part of the node that keeps `TableState.count`. Each method gets the states of all tables, by name."""
+
+    def update_counts(self, tables: Mapping[str, "TableState"]) -> None:
+        """Add the changes that were written since the last call. Call it before each checkpoint."""
+
+    async def count_new_copies(self, tables: Mapping[str, "TableState"], *, is_loaded: bool) -> None:
+        """Count the live copies that have no count. Call it after a commit. `is_loaded`: they have all rows."""
+
+    async def explain_added_rows(self, tables: Mapping[str, "TableState"], table: str) -> str:
+        """Say why a load must not replace the copy of a table unasked; "" if it may. Call it after a commit."""
+
+
 class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     """What a source that `captures_changes` must know about its task.
 
@@ -89,6 +117,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
         needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
+        counter: None if nothing is written, as in a preview.
 
     """
 
@@ -103,6 +132,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
     needs_old_rows: bool = False
+    counter: MirrorCounter | None = None
 
 
 class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,6 +171,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         status: "stopped" if the table cannot be followed, and "dropped" if the source no longer has it.
         reason: Why it has this status, or why it is being loaded.
         records: The rows and changes that were read since its last load began.
+        count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
 
     """
 
@@ -154,6 +185,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: Literal["", "stopped", "dropped"] = ""
     reason: str = ""
     records: int = 0
+    count: RowCount | None = None
 
 
 class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):

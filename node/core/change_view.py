@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.changes import ChangePosition, SlotSize
+from collect_node.plugin.changes import ChangePosition, RowCount, SlotSize
 from collect_node.schema.tasks import ChangeStatus, ChangeTable
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.task import LiveTask
@@ -29,6 +29,12 @@ def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None
         with contextlib.suppress(msgspec.ValidationError):  # another source may have the same keys
             return msgspec.convert(position, ChangePosition)
     return None
+
+
+def collect_mirror_counts(task: LiveTask) -> dict[str, RowCount]:
+    """Return the count of each table's mirror at the latest checkpoint, where it is known."""
+    position = find_change_position(task)
+    return {name: state.count for name, state in position.tables.items() if state.count} if position else {}
 
 
 def _list_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:

@@ -114,6 +114,7 @@ class LogFollower:
         try:
             await self._open_log()
             yield True
+            await self._count_new_copies()
             while True:
                 await self._read_window()
                 if self._in_transaction:
@@ -127,8 +128,10 @@ class LogFollower:
                 self._loads.start_reads(self._position.log)
                 is_idle = is_idle and self._is_idle()
                 yield is_idle or bool(finished)
+                await self._stop_edited_tables(finished)
                 if finished and self._swap_tables(await self._loads.list_finished_tables(self._position.log), finished):
                     yield True
+                    await self._count_new_copies(is_loaded=True)
                 if is_idle:
                     return
         finally:
@@ -380,12 +383,16 @@ class LogFollower:
         is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
         version, error = self._unreadable.get(name, (None, ""))
-        if problem := info.problem or (error if version == info.version else ""):
+        is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest
+        problem = info.problem or (error if version == info.version else "")
+        if state.status and not (problem or is_requested):
+            problem = await self._explain_added_rows(name)
+        if problem:
             await self._stop_table(name, "stopped", problem)
         elif is_new and self._is_first and not self._source.options.initial_snapshot:
             state.live = True
         elif reload := Reload(name, "") if is_new else self._find_reload(name, state, info):
-            state.refreshes = state.refreshes or rules.refreshed > state.refreshed or rules.digest != state.digest
+            state.refreshes = state.refreshes or is_requested
             state.refreshes = self._is_first and self._task.starts_over if is_new else state.refreshes
             await self._begin_load(reload, load)
         elif state.load and name not in self._loads.by_table:
@@ -463,6 +470,24 @@ class LogFollower:
                 f"table {name} is no longer followed: {reason}", critical=status == "stopped"
             )
 
+    async def _count_new_copies(self, *, is_loaded: bool = False) -> None:
+        if self._task.counter is not None:
+            is_loaded = is_loaded or self._source.options.initial_snapshot
+            await self._task.counter.count_new_copies(self._position.tables, is_loaded=is_loaded)
+
+    async def _explain_added_rows(self, name: str) -> str:
+        """A load that the user has asked for may delete them, because that request needed a confirmation."""
+        tables = self._position.tables
+        if self._task.counter is None or tables[name].refreshes:
+            return ""
+        return await self._task.counter.explain_added_rows(tables, name)
+
+    async def _stop_edited_tables(self, finished: Sequence[str]) -> None:
+        """Stop the tables whose loads would delete rows that others have added to their copies."""
+        for name in finished:
+            if problem := await self._explain_added_rows(name):
+                await self._stop_table(name, "stopped", problem)
+
     def _swap_tables(self, finished: Sequence[str], checked: Sequence[str]) -> bool:
         """Make finished loads visible. `checked`: the tables that were finished before the catalogue was read."""
         for name in (names := [name for name in finished if name in checked]):
@@ -473,6 +498,7 @@ class LogFollower:
             state.live = True
             state.load = ""
             state.refreshes = False
+            state.count = None
             state.ranges = None
             state.reason = ""
         return bool(names)
@@ -561,6 +587,8 @@ class LogFollower:
         now = self._source.context.clock()
         if self._in_transaction:
             position.delivered = dict(self._seen | Counter(position.delivered))
+        if self._task.counter is not None:
+            self._task.counter.update_counts(position.tables)
         is_current = self._log_end is None and time.monotonic() - self._changed_at >= POLL_SECONDS
         position.step = position.step + 1
         position.at = round(now, 3)

@@ -32,6 +32,7 @@ from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
+from node.core.change_view import collect_mirror_counts
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.past import hash_request
@@ -135,7 +136,8 @@ class Copier:
                 self._remove_unpublished_files()
 
     async def _copy_streams(self) -> None:
-        self._streams = await self._inspect_task(InspectJob(estimate=self._options.shows_progress, compare=True))
+        call = InspectJob(estimate=self._options.shows_progress, compare=True, mirrored_rows=self._list_mirrored_rows())
+        self._streams = await self._inspect_task(call)
         self._refuse_own_tables()
         self.result.warnings += [sink.content.warning for sink in self._list_sinks() if sink.content.warning]
         self._note_new_paths()
@@ -163,6 +165,12 @@ class Copier:
         await self._note_differences(task)
 
     # ---- before the run
+
+    def _list_mirrored_rows(self) -> dict[str, int]:
+        """Return the rows that the last call has left in each mirror, if this call is to replace them."""
+        if not self._options.full_refresh or (reader := self._node.find_task()) is None:
+            return {}
+        return {name: count.rows for name, count in collect_mirror_counts(reader.live_task).items()}
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         for attempt in range(1, INSPECT_ATTEMPTS + 1):

@@ -5,7 +5,7 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import FollowsLog, Permanent, Source, Verifiable
+from collect_node.plugin import FollowsLog, Permanent, RoutesChanges, Source, Verifiable
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.job_calls import JobCall
@@ -15,6 +15,7 @@ from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.small_streams import MIN_STREAMS, find_group_sink
+from node.execution.pipeline.mirror_counts import count_grown_mirrors
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -32,7 +33,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
     `can_replace`, `can_upsert`: what its plugin offers. `keeps_rows`: see `keeps_deleted_rows`. `is_edited`: its rows
-    differ from their fingerprint.
+    differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     """
 
     table: dict[str, object]
@@ -57,10 +58,14 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 
 
 class Inspection(msgspec.Struct):
-    """`warnings`: about data that the source leaves out, and copies that cannot be read back."""
+    """`warnings`: about data that the source leaves out, and copies that cannot be read back.
+
+    `grown`: the rows of each mirror that has more than `InspectJob.mirrored_rows`, by table.
+    """
 
     streams: list[InspectedStream]
     warnings: list[str] = []
+    grown: dict[str, int] = {}
 
 
 class InspectJob(JobCall[Inspection], kw_only=True):
@@ -73,6 +78,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         discard: Remove unpublished records.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
+        mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
 
     """
 
@@ -82,6 +88,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     discard: bool = False
     streams: list[StreamPlan] = []
     copied_rows: dict[str, int | None] = {}
+    mirrored_rows: dict[str, int] = {}
 
 
 class TaskInspector:
@@ -143,8 +150,11 @@ class TaskInspector:
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
         if self._plugins.captures_changes:
+            grown = await count_grown_mirrors(self._plugins, self._call.mirrored_rows)
+            if not self._plugins.get_sink_traits(0).has(RoutesChanges):  # only a lake table knows its own rows
+                return Inspection([], grown=grown)
             shared = await self._inspect_sink(self._plugins, 0)
-            return Inspection([_narrow_to_table(shared, plan.name) for plan in plans])
+            return Inspection([_narrow_to_table(shared, plan.name) for plan in plans], grown=grown)
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
@@ -163,10 +173,12 @@ class TaskInspector:
         finally:
             await source.shutdown()
         shared = await self._inspect_sink(plugins, 0)
+        grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
         streams = []
         table = locate_change_sink(plugins.spec, shared.table, plugins.registry)
         is_folder = not changes.interleaves_tables
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
+            shared.is_edited |= bool(grown)
             return Inspection([InspectedStream(name="", sinks=[shared])], warnings)
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
@@ -174,6 +186,7 @@ class TaskInspector:
             own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
             history = own.content.history if is_folder else shared.content.history
             sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
+            sink.is_edited |= name in grown
             streams.append(InspectedStream(name=name, sinks=[sink]))
         return Inspection(streams, warnings)
 

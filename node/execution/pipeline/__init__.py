@@ -8,6 +8,7 @@
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     versions           leaves out the records that are older than the row with their key
     filtered_rows      finds the rows that have left the filter of an incremental task
+    mirror_counts      notices rows that others have added to a mirror
     stored_rows        reads back what a sink holds
     progress           counts records and reports the progress of a shard
     empty_input        keeps an empty input from replacing rows

@@ -43,6 +43,7 @@ from node.execution.host.records import close_stream, slice_records
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
+from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.rewinds import check_rewind
 from node.execution.pipeline.shared_names import bind_shared_names
@@ -86,6 +87,7 @@ class Pipeline:
         self._source: Source | None = None
         self._transforms = create_transforms(plugins)
         self._filtered_rows: list[FilteredRows] = []
+        self._mirror_counts: MirrorCounts | None = None
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
@@ -214,6 +216,9 @@ class Pipeline:
             context = replace(context, accepts_encoding=self._sinks.accepted_encoding)
         if self._is_resumed:
             context = replace(context, interrupted=True)
+        if context.changes.mirrors and not self._plugins.job.letters:
+            self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)
+            context = replace(context, changes=replace(context.changes, counter=self._mirror_counts))
         self._may_flush = context.changes.whole_transactions
         stream = source.collect(context)
         try:
@@ -313,6 +318,8 @@ class Pipeline:
             await self._plugins.raise_held_alerts()
         if self._sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(transformed.records):
             transformed = replace(transformed, records=slice_records(transformed.records, allowed))
+        if self._mirror_counts is not None:
+            self._mirror_counts.record_batch(transformed)
         written = await self._sinks.write(transformed, self.progress.letters)
         skipped += self._sinks.pop_older_count()
         self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)

@@ -219,8 +219,8 @@ class LossQueries:
         if action not in ("replace", "state") and not (options.full_refresh or options.streams):
             return []
         slot = (await self._replicas.find_task_id(TaskRef(task_id))).slot
-        copies = await self._replicas.write(slot, FindReplacedCopies(task_id, action, options))
-        return [] if copies is None else await self._inspections.list_losses(copies)
+        call = FindReplacedCopies(task_id, action, options)
+        return await self._inspections.list_losses(lambda: self._replicas.write(slot, call))
 
 
 class TaskControls:

@@ -11,12 +11,14 @@ A plain copy can also have rows that others added. Only the sink knows of them, 
 before a change that starts the copy over.
 """
 
+import asyncio
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import msgspec
 
 from collect_node.plugin import RoutesChanges, Source
+from collect_node.plugin.changes import RowCount
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
@@ -25,6 +27,7 @@ from collect_node.schema.tasks import StreamDetail
 from collect_node.site_status import list_backlog_losses
 from gossip.identity import NodeId
 from node.calls import Call, handles
+from node.core.change_view import collect_mirror_counts
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.stream_state import collect_stream_states
@@ -49,26 +52,33 @@ from state.facts import StreamPlan, split_shard_key
 
 INSPECT_TIMEOUT = 12.0
 """Seconds. The answer must come before a client gives up."""
+REPORT_DELAY = 2.5
+"""Seconds within which the replicas of a running task learn of a commit."""
 
 
-class InspectCopies(Call[list[str]], name="inspect-copies"):
-    """Any node -> a node that can reach the sink: read the copies of these streams in a worker.
+class InspectedCopies(msgspec.Struct):
+    """`foreign`: the streams whose copies have rows that the task has not written. `grown`: see `Inspection`."""
 
-    Answer: the names of the streams whose copies have rows that the task has not written.
-    """
+    foreign: list[str]
+    grown: dict[str, int]
+
+
+class InspectCopies(Call[InspectedCopies], name="inspect-copies"):
+    """Any node -> a node that can reach the sink: read the copies of these streams in a worker."""
 
     task: str
     spec: bytes
     streams: list[StreamPlan]
     copied_rows: dict[str, int | None]
     sink_nodes: tuple[str, ...] = ()
+    mirror_counts: dict[str, RowCount] = {}
 
 
 class ReplacedCopies(msgspec.Struct, kw_only=True):
     """The plain full copies and mirrors that a change would replace.
 
     `node`: can answer `call`; None if no node can. `tables`: stream -> how a loss names its copy. `has_same_sink`: the
-    change leaves the destination as it is.
+    change leaves the destination as it is. `is_running`: the task may be writing to it.
     """
 
     name: str
@@ -76,6 +86,10 @@ class ReplacedCopies(msgspec.Struct, kw_only=True):
     node: NodeId | None
     tables: dict[str, tuple[str, ...]]
     has_same_sink: bool
+    is_running: bool = False
+
+
+FindCopies = Callable[[], Awaitable[ReplacedCopies | None]]
 
 
 class CopyInspections:
@@ -84,12 +98,15 @@ class CopyInspections:
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
 
-    async def list_losses(self, copies: ReplacedCopies) -> list[Loss]:
+    async def list_losses(self, find_copies: FindCopies) -> list[Loss]:
         """A copy that cannot be read counts as a loss. Such a new destination does not: its run fails."""
+        if (copies := await find_copies()) is None:
+            return []
         try:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")
-            names = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
+            found = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
+            names = [*dict.fromkeys([*found.foreign, *await _list_grown_mirrors(copies, found.grown, find_copies)])]
             effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
         except (NoAnswer, Refused) as error:
             names = [*copies.tables] if copies.has_same_sink else []
@@ -101,21 +118,34 @@ class CopyInspections:
         return [Loss(effect=effect, tables=tables)] if tables else []
 
     @handles
-    async def _inspect_copies(self, call: InspectCopies) -> list[str]:
+    async def _inspect_copies(self, call: InspectCopies) -> InspectedCopies:
         job = msgspec.structs.replace(
             build_trial_job(call.spec),
             key=JobKey(call.task, uuid.uuid4().hex, "inspect"),
             sink_nodes=call.sink_nodes,
         )
-        inspect = InspectJob(streams=call.streams, copied_rows=call.copied_rows)
+        mirrored_rows = {name: count.rows for name, count in call.mirror_counts.items()}
+        inspect = InspectJob(streams=call.streams, copied_rows=call.copied_rows, mirrored_rows=mirrored_rows)
         report = await self._host.run_in_worker(inspect.to_job(job), INSPECT_TIMEOUT)
         if report.state != "done":
             raise build_refusal(503, "no-node", report.error or "the check was interrupted")
-        return [
+        inspection = InspectJob.read_result(report)
+        foreign = [
             stream.name
-            for stream in InspectJob.read_result(report).streams
+            for stream in inspection.streams
             if any(sink.can_upsert and sink.content.has_records and sink.content.is_foreign for sink in stream.sinks)
         ]
+        return InspectedCopies(foreign, inspection.grown)
+
+
+async def _list_grown_mirrors(copies: ReplacedCopies, grown: dict[str, int], find_copies: FindCopies) -> list[str]:
+    """A running task may have inserted rows since its last report, so its next report decides."""
+    if not (grown and copies.is_running):
+        return [*grown]
+    await asyncio.sleep(REPORT_DELAY)
+    before = copies.call.mirror_counts
+    after = before | (await find_copies() or copies).call.mirror_counts
+    return [name for name, rows in grown.items() if rows > after[name].added - before[name].removed]
 
 
 class TaskLosses:
@@ -182,19 +212,22 @@ class TaskLosses:
     def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
         """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
 
-        The files of a folder that others have added are never deleted, so only sinks with tables count. Of the mirrors,
-        only a lake table can tell its own rows from those of others.
+        The files of a folder that others have added are never deleted, so only sinks with tables count. A mirror is
+        compared with its `RowCount`, but a lake table also knows its own rows.
         """
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
-        counts_rows = not self._source.captures_changes or all(sink and sink.has(RoutesChanges) for sink in sinks)
-        if after.sites is not None or not (has_tables and counts_rows):
+        if after.sites is not None or not has_tables:
             return None
+        identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
+        has_same_sink = identities[0] == identities[1]
+        counts = collect_mirror_counts(self._reader.live_task) if has_same_sink else {}
+        knows_rows = not self._source.captures_changes or all(sink and sink.has(RoutesChanges) for sink in sinks)
         plain = [
             stream
             for stream in self._list_restarted_streams(self._list_streams(), commands, after)
-            if self._has_rows(stream) and self._is_plain_copy(stream)
+            if self._has_rows(stream) and self._is_plain_copy(stream) and (knows_rows or stream.name in counts)
         ]
         if not plain:
             return None
@@ -208,13 +241,15 @@ class TaskLosses:
         labels = {name: state.plan.label for name, state in collect_stream_states(self._reader.facts).items()}
         plans = [StreamPlan(stream.name, labels.get(stream.name, "")) for stream in plain]
         copied_rows = {stream.name: stream.rows for stream in plain}
-        identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
+        counts = {stream.name: counts[stream.name] for stream in plain if stream.name in counts}
+        spec = msgspec.json.encode(after)
         return ReplacedCopies(
             name=self._name,
-            call=InspectCopies(str(self._reader.id), msgspec.json.encode(after), plans, copied_rows, sink_nodes),
+            call=InspectCopies(str(self._reader.id), spec, plans, copied_rows, sink_nodes, counts),
             node=node,
             tables={stream.name: self._name_tables([stream], after) for stream in plain},
-            has_same_sink=identities[0] == identities[1],
+            has_same_sink=has_same_sink,
+            is_running=self._reader.live_task.run is not None,
         )
 
     def _is_plain_copy(self, stream: StreamDetail) -> bool:
