@@ -13,6 +13,8 @@ from collect_node.plugin.tree import Tree
 SecretHosts = Mapping[str, Sequence[str] | None]
 """The value of a secret -> the hosts that it is bound to. None: it may go to any host."""
 
+SOURCE_SITE = "_source_site"
+"""The name under which a site sends a field `_site` of its source."""
 SITE = "_site"
 """The field that names the site of a record; see `PluginContext.site`."""
 

@@ -308,6 +308,7 @@ async def _check_removed_rows(driver: SinkDriver) -> None:
         [{"id": 2, "v": 3, CHANGE: "delete"}], schema=build_schema(_KEY, id="int64", v="int64", _change="text")
     )
     driver.expect_rows({2: 3}, "a column of the source that is named _change deletes nothing")
+    driver.expect_rows({2: "delete"}, "a column of the source that is named _change is stored", CHANGE)
 
 
 async def _check_marked_removal(driver: SinkDriver) -> None:

@@ -1,6 +1,6 @@
 """The options, column rules and errors that all table sinks share."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Annotated, Literal
 
 from msgspec.structs import replace
@@ -10,6 +10,8 @@ from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import Field
 
+RESERVED_NAME = "the name is reserved, so it was stored as {}"
+"""What the user is told after `rename_reserved_field`."""
 DELETED_AT = "_deleted_at"
 """The column in which `soft_delete` stores when a row was deleted."""
 OnDelete = Literal["keep", "delete", "soft_delete"]
@@ -91,6 +93,13 @@ def explain_kept_rows(place: str) -> str:
         f"{place} has rows from elsewhere, so rows that the transforms now drop were not deleted from it; give the "
         'task a table of its own, or set on_delete = "keep" in the sink'
     )
+
+
+def rename_reserved_field(name: str, taken: Container[str]) -> str:
+    """Return the name under which a field of the source is stored, if the task needs its name for another field."""
+    while name in taken:
+        name = f"_source{name}"
+    return name
 
 
 def explain_lost_values(place: str, columns: Iterable[str]) -> str:

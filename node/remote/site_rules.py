@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.remote.deliveries import SiteRun
@@ -165,5 +165,6 @@ class SiteRules:
             is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
             if is_policy and table.get("stream", "").casefold() in ("", stream.casefold()):  # it may be the same table
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
-                if new := [name for name in names if not streams.may_have_field(name, table["fields"], later)]:
+                given = names - {SOURCE_SITE} if streams.may_have_field(SITE, table["fields"], later) else names
+                if new := [name for name in given if not streams.may_have_field(name, table["fields"], later)]:
                     raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

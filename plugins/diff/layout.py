@@ -35,8 +35,8 @@ class RowLayout:
         self.substitutes = Counter[str]()
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
-        self._ignored = {*map(self._fold, (*ignored, *CHANGE_FIELDS))} | (
-            {*map(self._fold, copy.added_fields)} - given.keys()
+        self._ignored = {*map(self._fold, ignored)} | (
+            {*map(self._fold, (*copy.added_fields, *CHANGE_FIELDS))} - given.keys()
         )
         self._ignored -= {*map(self._fold, key)}
         self._stored = stored

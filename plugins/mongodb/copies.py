@@ -21,6 +21,7 @@ from collect_node.plugin import Batch, Record, times
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
 from collect_node.plugin.values import to_json_value
 from plugins.mongodb.connection import Collection
+from plugins.mongodb.sites import SOURCE_ID
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.mongodb.values import decode_documents
 from plugins.mongodb.verify import record_deletions
@@ -45,12 +46,14 @@ class CollectionCopy:
 
     `live`: selects the documents that are not marked as deleted. `written`: the fields that the task has ever written.
     The others are the user's, so they are neither compared nor repaired. None: the task has never written here.
+    `has_own_ids`: the `_id` of the source is stored as `_source_id`.
     """
 
     target: Collection
     key: Sequence[str]
     live: Mapping[str, Any]
     written: set[str] | None
+    has_own_ids: bool = False
 
     async def has_key_index(self) -> bool:
         indexes = (await self.target.index_information()).values()
@@ -72,6 +75,9 @@ class CollectionCopy:
                         names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
+                    if self.has_own_ids:
+                        for record in records:
+                            record["_id"] = record.pop(SOURCE_ID, record["_id"])
                     yield Batch("", [*map(self._drop_other_fields, records)], None, None, rejected=rejected)
 
     def _drop_other_fields(self, record: Record) -> Record:

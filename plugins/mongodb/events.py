@@ -20,6 +20,7 @@ from bson.timestamp import Timestamp
 from collect_node.plugin import CollectContext, PluginContext, Record, Rejected, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, SEQUENCE, TABLE
 from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.tables import RESERVED_NAME, rename_reserved_field
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import Change
 from plugins.mongodb import server
@@ -90,8 +91,9 @@ def decode_records(data: bytes, context: CollectContext, plugin: PluginContext) 
     for record in records:
         for name in reserved:
             if name in record:
-                record[f"_source{name}"] = record.pop(name)
-                plugin.count_changed_values(name, f"the name is reserved, so it was stored as _source{name}", 1)
+                new = rename_reserved_field(name, record)
+                record[new] = record.pop(name)
+                plugin.count_changed_values(name, RESERVED_NAME.format(new), 1)
     for record in records if context.changes.mirrors else ():
         if isinstance(key := record.get("_id"), dict):
             record["_id"] = remember_original(to_text(to_json_value(key)), key)

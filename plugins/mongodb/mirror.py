@@ -123,12 +123,13 @@ class ChangeCollections:
 
     # ---- the batches
 
-    def convert_record(self, record: Record) -> Record:
+    def convert_record(self, record: Record, key: Sequence[str]) -> Record:
         """Return the record as it is stored. A history has many versions of one `_id`, so it renames that."""
         if self.context.mode != "upsert":
-            return {SOURCE_ID if name == "_id" else name: value for name, value in record.items()}
+            return move_source_id(record)
         dropped = CHANGE_FIELDS if self.on_delete == "delete" else ()
-        return {name: value for name, value in record.items() if name not in dropped}
+        record = {name: value for name, value in record.items() if name not in dropped}
+        return move_source_id(record) if has_own_ids(key) and not self._site else record
 
     async def add_batch(self, batch: Batch, documents: Sequence[bytes]) -> None:
         """Keep a batch for the next commit. `documents`: its records after `convert_record`, encoded."""
@@ -372,6 +373,18 @@ class ChangeCollections:
             await hidden.aggregate([{"$merge": {"into": name, "whenMatched": "replace"}}])
             async for query in find_replaced(visible, self._site, hidden, "_id", {"found": []}):
                 await self._store_writes([_Write(name, DeleteMany(query))], swaps=swaps)
+
+
+def has_own_ids(key: Sequence[str]) -> bool:
+    """Check whether the documents of a mirror with this key cannot have the `_id` of their source.
+
+    A key may pass from one document of the source to another, but MongoDB never changes the `_id` of a document.
+    """
+    return bool(key) and "_id" not in key
+
+
+def move_source_id(record: Record) -> Record:
+    return {SOURCE_ID if name == "_id" else name: value for name, value in record.items()}
 
 
 def build_mark(on_delete: OnDelete, changed_at: Any = None) -> dict[str, Any]:

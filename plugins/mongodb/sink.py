@@ -70,7 +70,7 @@ from plugins.mongodb.connection import (
     translate_mongo_errors,
 )
 from plugins.mongodb.copies import CollectionCopy
-from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, build_mark
+from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
@@ -317,6 +317,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
         dropped = CHANGE_FIELDS if copy.changes else ()
         records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
+        if copy.changes and has_own_ids(copy.key):
+            records = [*map(move_source_id, records)]
         try:
             encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
         except RecordError as error:
@@ -336,7 +338,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
         target = await self._mongo.get_collection(name)
-        return CollectionCopy(target, copy.key, live, await UpsertTarget(target, copy.task).read_written_fields())
+        written = await UpsertTarget(target, copy.task).read_written_fields()
+        return CollectionCopy(target, copy.key, live, written, has_own_ids=copy.changes and has_own_ids(copy.key))
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0
@@ -460,6 +463,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         encoder = DocumentEncoder(batch.schema, batch.records, self._types)
         key = self._context.key if self._changes is None else batch.schema.key
         documents = [self._encode_record(record, encoder, key) for record in batch.records]
+        if self._changes is not None and has_own_ids(key) and (moved := sum("_id" in row for row in batch.records)):
+            self.context.count_changed_values("_id", f"it is not the key, so it was stored as {sites.SOURCE_ID}", moved)
         for (field, reason), count in encoder.changed.items():
             self.context.count_changed_values(field, reason, count)
         return documents
@@ -472,7 +477,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         try:
             encoder.check_key(record, key)
             finish = functools.partial(self._qualify_id, key) if self.context.site else None
-            data = encoder.encode_record(record if changes is None else changes.convert_record(record), finish)
+            data = encoder.encode_record(record if changes is None else changes.convert_record(record, key), finish)
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > (limit := MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES):

@@ -1,9 +1,11 @@
 """Gives a batch to a function as an Arrow table, and finds the types of the table that it returns. It imports pyarrow.
 
 Each column has the Arrow type of its field, also if the source has only text. A row with a value that does not fit is
-rejected, as a sink with columns would reject it.
+rejected, as a sink with columns would reject it. A number with a fraction in JSON or CSV is a decimal, as it is for a
+function over rows; see `exact_values`.
 """
 
+import contextlib
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
@@ -16,7 +18,13 @@ from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema,
 from collect_node.plugin.arrow_values import INFINITE_TIMES, check_unique_names
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.evolution import transpose_records
-from collect_node.plugin.values import build_converter, has_python_form, infer_type, widen_for_values
+from collect_node.plugin.values import (
+    build_converter,
+    choose_decimal_type,
+    has_python_form,
+    infer_type,
+    widen_for_values,
+)
 from plugins.files.reading.inference import SHORT_DECIMAL_DIGITS
 from plugins.transforms.exact_values import describe_field, list_typed_values
 
@@ -29,8 +37,8 @@ class ArrowBatch:
         self._fields = {name: describe_field(batch.schema, name) for name in list_batch_fields(batch)}
         self._errors: dict[int, str] = {}
         self._values = {} if isinstance(batch.records, Columns) else transpose_records(batch.records)
-        self._number_texts: dict[str, tuple[Any, Any]] = {}
-        """For a decimal without a precision, which is text in Arrow: its column as numbers, and as texts."""
+        self._decimals: dict[str, tuple[Any, Any]] = {}
+        """For a decimal without a precision: its column as decimals, and as the texts or floats of the source."""
         columns = {name: self._build_column(field) for name, field in self._fields.items()}
         self.table = pa.table({name: self._parse_numbers(name, column) for name, column in columns.items()})
         self.rejected = [Rejected(batch.records[index], self._errors[index], "type") for index in sorted(self._errors)]
@@ -63,20 +71,20 @@ class ArrowBatch:
             self._errors.setdefault(index, f"{field.name}: the value does not fit into {target}: {reason}; {remedy}")
         return arrow.build_array(converted, target)
 
-    def _parse_numbers(self, name: str, texts: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
-        """Give a decimal without a precision the digits that this batch needs. With NaN, it stays text."""
-        if self._fields[name].type.kind != "decimal" or texts.type != pa.string():
-            return texts
+    def _parse_numbers(self, name: str, column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+        """Give a decimal without a precision the digits that this batch needs. With NaN, it stays as it is."""
+        field = self._fields[name]
+        is_text = field.type.kind == "decimal" and column.type == pa.string()
+        is_written_fraction = column.type == pa.float64() and field.inferred and field.native is None
+        if not (is_text or is_written_fraction):
+            return column
         try:
-            numbers = pa.array([None if text is None else Decimal(text) for text in texts.to_pylist()])
-            scale = numbers.type.scale if numbers.null_count < len(numbers) else 0
-            is_short = numbers.null_count == len(numbers) or numbers.type.precision <= SHORT_DECIMAL_DIGITS
-            numbers = numbers.cast(pa.decimal128(SHORT_DECIMAL_DIGITS, scale)) if is_short else numbers
+            numbers = _parse_decimals(column.cast(pa.string()))
         except (ArithmeticError, TypeError, ValueError):
-            return texts
-        if numbers.null_count != texts.null_count:
-            return texts
-        self._number_texts[name] = numbers, texts
+            return column
+        if numbers.null_count != column.null_count:
+            return column
+        self._decimals[name] = numbers, column
         return numbers
 
     def restore_types(self, table: pa.Table) -> tuple[Sequence[Record], Schema]:
@@ -99,13 +107,17 @@ class ArrowBatch:
             column = column.cast(arrow.to_arrow_type(own))
         given = self._fields.get(name)
         if given is None or column.type != self.table[name].type:
+            if self._decimals and pa.types.is_decimal(column.type):
+                return _infer_decimal_field(name, column)
             return Field(name, own, inferred=own == types.NULL), column
-        if name in self._number_texts:
-            numbers, texts = self._number_texts[name]
+        if name in self._decimals:
+            numbers, originals = self._decimals[name]
+            if originals.type == pa.float64():
+                given = Field(name, types.FLOAT64, inferred=True)
             if column.equals(pa.chunked_array([numbers])):
-                return given, texts
+                return given, originals
             indexes = pc.index_in(column, numbers)
-            return (Field(name, own), column) if indexes.null_count else (given, texts.take(indexes))
+            return _infer_decimal_field(name, column) if indexes.null_count else (given, originals.take(indexes))
         if given.inferred:
             return Field(name, own, native=given.native, inferred=True), column
         if self._has_given_values(name, column):
@@ -134,6 +146,29 @@ class ArrowBatch:
             return f"changes the primary key ({', '.join(key)})"
         is_repeated = len(returned) - len(set(returned)) > len(given) - len(set(given))
         return f"returns several rows with the same primary key ({', '.join(key)})" if is_repeated else ""
+
+
+def _parse_decimals(texts: pa.Array | pa.ChunkedArray) -> pa.Array:
+    """Return the numbers with the scale that they need. Their precision leaves room for a product, if it can."""
+    texts = texts.combine_chunks() if isinstance(texts, pa.ChunkedArray) else texts
+    scale = pc.max(pc.binary_length(pc.replace_substring_regex(texts, r"^[^.]*\.?|[eE].*", ""))).as_py() or 0
+    with contextlib.suppress(ValueError):  # an exponent may need a larger scale, and a long number more digits
+        if scale <= SHORT_DECIMAL_DIGITS:
+            return texts.cast(pa.decimal128(SHORT_DECIMAL_DIGITS, scale))
+    numbers = pa.array([None if text is None else Decimal(text) for text in texts.to_pylist()])
+    is_short = numbers.type.precision <= SHORT_DECIMAL_DIGITS
+    return numbers.cast(pa.decimal128(SHORT_DECIMAL_DIGITS, numbers.type.scale)) if is_short else numbers
+
+
+def _infer_decimal_field(name: str, column: pa.ChunkedArray) -> tuple[Field, pa.ChunkedArray]:
+    """Describe decimals whose scale may be that of this batch only. A sink needs spare digits to raise it later."""
+    own = arrow.from_arrow_type(column.type)
+    extremes = [value for value in pc.min_max(column).as_py().values() if value]
+    digits = max([1, *(value.adjusted() + 1 for value in extremes)]) + column.type.scale
+    chosen = choose_decimal_type(digits, column.type.scale)
+    if column.type.scale < 0 or not chosen.precision or chosen.precision >= column.type.precision:
+        return Field(name, own, inferred=True), column
+    return Field(name, chosen, inferred=True), column.cast(arrow.to_arrow_type(chosen))
 
 
 def _list_keys(table: pa.Table, key: Sequence[str]) -> list[str]:

@@ -323,6 +323,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
         self._now = context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
         self._step = self._build_expression_step(options.expressions)
+        self.runs_in_thread = self._step is not None
         self._narrowed = functools.lru_cache(maxsize=16)(self._build_narrowed)
         self._casts = {
             name: build_converter(word, options.formats.get(name), options.null) for name, word in options.types.items()

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Record, Rejected, Schema
+from collect_node.plugin import Field, Permanent, Record, Rejected, Schema
 from collect_node.plugin.changes import CHANGE
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.types import TEXT
@@ -195,6 +195,9 @@ class ItemRecorder:
         self._frontier.set_item(key, state)
         if not self.is_incremental:
             return record
+        if CHANGE in record:
+            problem = f"an item has a field {CHANGE}, which an incremental task needs for the kind of a change"
+            raise Permanent(f"{problem}; select the value under another name in `fields`", code="column")
         if (old := self.before.get(key)) is not None and old.digest == state.digest:
             return None
         change = "update" if old and (old.filled or old.digest) else "insert"

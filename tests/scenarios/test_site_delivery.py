@@ -138,6 +138,21 @@ async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -
     await shops.wait_until_equal(lambda: shops.read_table("appended"))
 
 
+async def test_a_column_named_site_arrives_or_stops_its_table(shops: Shops) -> None:
+    site = await shops.open_shop("rome")
+    run_sql(site.root / "till.db", "ALTER TABLE sales RENAME item TO _site")
+    run_sql(site.root / "till.db", "INSERT INTO sales VALUES (1, 'north', 2)")
+    run_sql(site.root / "till.db", "CREATE TABLE stock (_site TEXT, id INTEGER, PRIMARY KEY (_site, id))")
+    run_sql(site.root / "till.db", "INSERT INTO stock VALUES ('north', 1), ('south', 1)")
+    await shops.submit("sales", shops.build_sink("sales"))
+    keyed = await shops.submit("stock", shops.build_sink("stock"), source=SALES | {"table": "stock"}, **INCREMENTAL)
+    query = "SELECT _site, id, _source_site FROM sales"
+    await shops.wait_until_equal(lambda: run_sql(shops.warehouse, query), lambda: [("rome", 1, "north")])
+    await shops.mesh.wait_for_report("rome", keyed, lambda report: report.last_run == "failed")
+    async with site.open_client() as client:
+        assert any(["source_site" in str(task.last_error) async for task in client.iter_tasks()])
+
+
 async def test_a_full_buffer_stops_collection_and_drops_nothing(shops: Shops) -> None:
     site = await shops.open_shop("ship", buffer_size="200kB")
     task = await shops.submit(

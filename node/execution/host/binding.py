@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
@@ -344,7 +344,7 @@ class NameBinder:
     def _list_known_fields(self, stream: str) -> frozenset[str]:
         """A record that the main mesh has refused comes back to its site with the field `_site`."""
         is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
-        markers = _MARKERS | {SITE} if is_returned else _MARKERS
+        markers = _MARKERS | {SITE, SOURCE_SITE} if is_returned else _MARKERS
         return markers.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:

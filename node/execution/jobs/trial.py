@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -254,9 +255,10 @@ async def _fill_sample(
             async for batch in batches:
                 check_batch_type(batch)
                 letters = DeadLetters("", secrets=plugins.secret_values, list_hidden=plugins.list_hidden_fields)
-                transformed = (
-                    await transforms.transform_batch(batch, letters) if changes else transforms.apply(batch, letters)
-                )
+                if changes:
+                    transformed = await transforms.transform_batch(batch, letters)
+                else:
+                    transformed = await transforms.run_steps(functools.partial(transforms.apply, batch, letters))
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
                 letters.add_rejected_records(batch, "")
                 left_out.update(letter.reason for letter in letters.uncommitted)

@@ -9,6 +9,8 @@
     versions           leaves out the records that are older than the row with their key
     filtered_rows      finds the rows that have left the filter of an incremental task
     mirror_counts      notices rows that others have added to a mirror
+    reserved_names     renames the fields whose names the task needs itself
+    transform_thread   computes expressions outside the event loop
     stored_rows        reads back what a sink holds
     progress           counts records and reports the progress of a shard
     empty_input        keeps an empty input from replacing rows

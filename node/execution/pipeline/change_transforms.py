@@ -39,6 +39,7 @@ from collect_node.plugin.types import NULL
 from node.execution.host.change_rules import holds_mirror, reshapes_rows
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.reserved_names import rename_reserved_fields
 from node.execution.pipeline.traced_transforms import (
     Identity,
     TracedRows,
@@ -66,7 +67,7 @@ def create_transforms(plugins: JobPlugins) -> ShardTransforms:
 class ComparedTransforms(TracedTransforms):
     """The transforms of a source that `compares_runs`. Its records may have `_change`, and a delete only the key."""
 
-    async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+    def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         kinds = [record.get(CHANGE) for record in batch.records]
         if not any(kinds):
             return self.apply(batch, letters)
@@ -76,6 +77,7 @@ class ComparedTransforms(TracedTransforms):
         others = sorted({*range(len(kinds))}.difference(deletes))
         given = replace(rows, records=take_records(rows.records, others))
         traced = self.apply_traced(given, letters, lambda origin: {CHANGE: kinds[others[origin]]})
+        traced = traced._replace(batch=rename_reserved_fields(traced.batch, [CHANGE], self._plugins))
         results = _renumber_groups(traced, others)
         if deletes:
             keys = replace(rows, records=take_records(rows.records, deletes))
@@ -156,6 +158,12 @@ class TableTransforms(TracedTransforms):
         """The fields that identify a result. A history may have none."""
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+        result = await super().transform_batch(batch, letters)
+        if self._steps and batch.change and not batch.change.is_page and batch.records and self._has_rows(batch):
+            await self._warn_of_unknown_rows(result)
+        return result
+
+    def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         step = batch.change or ChangeStep(is_page=True)
         declared = tuple(field for field in batch.schema.fields if field.name not in self._reserved)
         if not (declared or self._has_rows(batch)):
@@ -169,7 +177,6 @@ class TableTransforms(TracedTransforms):
             result = self._transform_page(batch, letters)
         else:
             result = self._transform_changes(rows, [*map(self._split_record, batch.records)], letters)
-            await self._warn_of_unknown_rows(result)
         key = self._key if self._mirrors else ()
         fields = [field for field in result.schema.fields if field.name not in self._reserved]
         fields += [field for field in batch.schema.fields if field.name in self._reserved]
@@ -219,7 +226,7 @@ class TableTransforms(TracedTransforms):
         marks = narrow_batch(batch, names).records
         rows = remove_fields(batch, self._reserved)
         result = self.apply_marked(rows, letters, lambda _: take_records(marks, [0])[0])
-        result = self._rename_reserved_fields(result)
+        result = rename_reserved_fields(result, self._reserved, self._task)
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
@@ -252,7 +259,7 @@ class TableTransforms(TracedTransforms):
         numbers = [number for number, change in enumerate(changes) if change.kind != "delete"]
         given = replace(rows, records=[changes[number].row for number in numbers])
         traced = self.apply_traced(given, letters, lambda origin: changes[numbers[origin]].marks)
-        traced = traced._replace(batch=self._rename_reserved_fields(traced.batch))
+        traced = traced._replace(batch=rename_reserved_fields(traced.batch, self._reserved, self._task))
         new = _renumber_groups(traced, numbers)
         for results in new.values():
             if len(results) > 1:
@@ -285,7 +292,7 @@ class TableTransforms(TracedTransforms):
         schemas = []
         if whole:
             traced = self.apply_traced(replace(rows, records=[*whole.values()]), DeadLetters("", secrets=set()))
-            traced = traced._replace(batch=self._rename_reserved_fields(traced.batch, reports=False))
+            traced = traced._replace(batch=rename_reserved_fields(traced.batch, self._reserved, None))
             results = {number: [] for number in whole} | _renumber_groups(traced, [*whole])
             schemas.append(traced.batch.schema)
             if self._source_key:  # the version before a rejected one may be stored
@@ -344,18 +351,6 @@ class TableTransforms(TracedTransforms):
         return known | {UNCHANGED: names} if names else known
 
     # ---- what is refused or reported
-
-    def _rename_reserved_fields(self, result: Batch, *, reports: bool = True) -> Batch:
-        """Give the prefix `_source` to the fields that a transform has named like those of a change."""
-        names = {name: f"_source{name}" for name in list_batch_fields(result) if name in self._reserved}
-        if not names:
-            return result
-        for name, new in names.items():
-            count = len(result.records) if reports else 0
-            self._task.count_changed_values(name, f"the name is reserved, so it was stored as {new}", count)
-        records = [{names.get(name, name): value for name, value in record.items()} for record in result.records]
-        fields = tuple(replace(field, name=names.get(field.name, field.name)) for field in result.schema.fields)
-        return replace(result, records=records, schema=Schema(fields, result.schema.key))
 
     def _require_distinct_keys(self, rows: Batch, results: Sequence[Record]) -> None:
         """Raise Permanent if multiplied rows share a key. A history can tell them apart by their whole old rows."""

@@ -91,7 +91,7 @@ class FilteredRows:
             self._remember_keys(stored)
         if not (is_opaque or (drops_rows and not is_complete)):
             return result, None
-        if (keys := self._map_keys(batch, stored)) is None:
+        if (keys := await self._transforms.run_steps(lambda: self._map_keys(batch, stored))) is None:
             if drops_rows and not self._starts_empty:
                 self._warn_of_stale_rows("the key of such a row is unknown, because a transform computes it")
             return result, None

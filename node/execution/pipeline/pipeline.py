@@ -45,6 +45,7 @@ from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.reserved_names import free_site_field
 from node.execution.pipeline.rewinds import check_rewind
 from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.sink_check import explain_lost_commits
@@ -318,6 +319,8 @@ class Pipeline:
             await self._plugins.raise_held_alerts()
         if self._sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(transformed.records):
             transformed = replace(transformed, records=slice_records(transformed.records, allowed))
+        if self._plugins.writes_to_buffer:
+            transformed = free_site_field(transformed, self._plugins)
         if self._mirror_counts is not None:
             self._mirror_counts.record_batch(transformed)
         written = await self._sinks.write(transformed, self.progress.letters)

@@ -5,6 +5,7 @@ nothing but the key of a deleted row.
 """
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
@@ -119,7 +120,8 @@ class TracedTransforms(ShardTransforms):
         batch = _number_records(batch)
         for index, transform in enumerate(self._transforms):
             origins = batch.origins or ()
-            if (mapped := transform.apply_to_keys(_number_records(batch))) is not None:
+            step = functools.partial(transform.apply_to_keys, _number_records(batch))
+            if (mapped := self._call_transform(transform, step)) is not None:
                 batch = replace(mapped, origins=[origins[number] for number in mapped.origins or ()], rejected=())
                 continue
             self.is_opaque = True

@@ -1,6 +1,8 @@
 """Sends the batches of a shard through the transforms of its task."""
 
 import functools
+from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
 
@@ -9,8 +11,11 @@ from collect_node.plugin.data import EncodedRows, list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.transform_thread import TransformThread
 from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
+
+T = TypeVar("T")
 
 
 def check_batch_type(batch: object) -> None:
@@ -29,6 +34,7 @@ class ShardTransforms:
         self._plugins = plugins
         self._transforms: list[Transform] = []
         self._last_untyped_step = -1
+        self._thread: TransformThread | None = None
         self.step = ""
         self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
 
@@ -48,8 +54,24 @@ class ShardTransforms:
         return functools.reduce(merge_fields, (transform.new_fields for transform in self._transforms), {})
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """Call `apply`. A subclass may first create the transforms that the batch needs."""
+        """Return what `apply` does. A subclass may first create the transforms that the batch needs."""
+        return await self.run_steps(lambda: self._transform_records(batch, letters))
+
+    def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         return self.apply(batch, letters)
+
+    async def run_steps(self, work: Callable[[], T]) -> T:
+        """Do work that calls the transforms. It runs in a thread if one of them `runs_in_thread`."""
+        if not any(transform.runs_in_thread for transform in self._transforms):
+            return work()
+        self._thread = TransformThread()
+        return await self._thread.run(work)
+
+    def _call_transform(self, transform: Transform, step: Callable[[], T]) -> T:
+        """Call a method of a transform where that expects it: in the thread, or in the event loop."""
+        if self._thread is None or not self._thread.is_current:
+            return step()
+        return self._thread.call_here(step) if transform.runs_in_thread else self._thread.call_on_loop(step)
 
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Return the transformed batch. Its `dropped` is what the transforms left out, not the source.
@@ -107,7 +129,8 @@ class ShardTransforms:
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
-        result = _apply_typed(transform, batch, rejects) if transform.typed else _apply_exact(transform, batch, rejects)
+        apply = _apply_typed if transform.typed else _apply_exact
+        result = self._call_transform(transform, lambda: apply(transform, batch, rejects))
         if batch.origins is None:
             result = msgspec.structs.replace(result, origins=None)
         if index == self._last_untyped_step and not self._plugins.has_typed_sinks:

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -55,15 +55,23 @@ def open_cursor() -> Iterator["DuckDBPyConnection"]:
         raise
 
 
+def _find_cpu_clock() -> Callable[[], float]:
+    """Return a clock for the CPU seconds of the calling thread. Without one, as on macOS, the whole process counts."""
+    if not hasattr(time, "pthread_getcpuclockid"):
+        return time.process_time
+    return functools.partial(time.clock_gettime, time.pthread_getcpuclockid(threading.get_ident()))
+
+
 @contextlib.contextmanager
 def limit_cpu_time(cursor: "DuckDBPyConnection") -> Iterator[None]:
     """Interrupt the queries of a cursor after `MAX_CPU_SECONDS`. They then raise `duckdb.InterruptException`."""
-    deadline = time.process_time() + MAX_CPU_SECONDS
+    read_clock = _find_cpu_clock()
+    deadline = read_clock() + MAX_CPU_SECONDS
     done = threading.Event()
 
     def watch_queries() -> None:
         while not done.wait(_POLL_SECONDS):
-            if time.process_time() > deadline:
+            if read_clock() > deadline:
                 cursor.interrupt()
 
     watcher = threading.Thread(target=watch_queries, name="expression-limit", daemon=True)

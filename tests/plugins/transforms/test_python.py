@@ -11,6 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
@@ -45,6 +46,10 @@ def triple(row):
 def triple_batch(table: pa.Table):
     table = table.filter(pc.field("id") > 1).drop_columns("secret")
     return table.append_column("total", pc.multiply(table["price"], pa.scalar(Decimal(3))))
+
+
+def multiply_batch(table: pa.Table):
+    return table.append_column("total", pc.multiply(table["price"], table["id"]))
 
 
 def keep_batch(batch: pa.RecordBatch):
@@ -215,6 +220,25 @@ def test_a_function_can_take_arrow_batches(route: Route) -> None:
     result = pq.read_table(route.convert("triple_batch", "typed.parquet", "parquet"))
     assert result.drop_columns("total").equals(TYPED.slice(1).drop_columns("secret"))
     assert result["total"].to_pylist() == [Decimal("0.30")]
+
+
+@pytest.mark.parametrize(("kind", "target"), [("csv", "parquet"), ("jsonl", "duckdb"), ("jsonl", "jsonl")])
+def test_arrow_batches_have_exact_fractions(route: Route, kind: str, target: str) -> None:
+    """Each batch needs another scale."""
+    prices = ["0.1", "2.5", "2.99", "1e-7", "12345.678", "7"]
+    line = "{},{}\n" if kind == "csv" else '{{"id": {}, "price": {}}}\n'
+    lines = ["id,price\n"] * (kind == "csv") + [line.format(*row) for row in enumerate(prices, 3)]
+    (route.root / f"{route.name}.{kind}").write_text("".join(lines))
+    path = f"{route.name}-out.{target}"
+    sink = {"plugin": "sql", "table": "t"} if target == "duckdb" else {"plugin": target}
+    source = {"plugin": kind, "path": f"{route.name}.{kind}"}
+    task = route.run("multiply_batch", source=source, sink=sink | {"path": path}, limits={"batch_records": 2})
+    assert task.state == "succeeded", task.error
+    with duckdb.connect(route.root / path if target == "duckdb" else ":memory:") as db:
+        table = "t" if target == "duckdb" else f"'{route.root / path}'"
+        rows = db.sql(f"SELECT price, total::text FROM {table} ORDER BY id").fetchall()
+    expected = [(float(price), Decimal(price) * number) for number, price in enumerate(prices, 3)]
+    assert [(price, Decimal(total)) for price, total in rows] == expected
 
 
 def test_arrow_batches_are_built_from_rows(route: Route) -> None:

@@ -122,6 +122,12 @@ async def test_each_product_comes_once_and_then_only_changes(crawler: Crawler, w
     assert crawler.alerts == crawler.warnings == []
 
 
+async def test_a_field_named_change_is_not_overwritten(crawler: Crawler) -> None:
+    fields = {"_change": {"jsonld": "offers.price"}}
+    with pytest.raises(Permanent, match="under another name"):
+        await crawler.crawl(**WAYS["json-ld"] | {"fields": fields, "report_deleted": True})
+
+
 async def test_a_detail_page_adds_its_fields_and_is_requested_once(crawler: Crawler) -> None:
     records = await crawler.crawl("full", **WAYS["details, all links"])
     assert sorted(records, key=lambda record: record["sku"]) == [

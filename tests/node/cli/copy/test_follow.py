@@ -132,6 +132,10 @@ def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> Non
     lost = run_copy(*arguments, "--follow")
     assert (lost.returncode, "--full-refresh" in lost.stderr) == (1, True), lost.stderr
     run_psql(shop, CHANGES)
+    run_psql(mirror, "INSERT INTO orders (id) VALUES (-1)")
+    refused = run_copy(*arguments, "--follow", "--full-refresh")
+    assert (refused.returncode, "somebody else" in refused.stderr) == (2, True), refused.stderr
+    run_psql(mirror, "DELETE FROM orders WHERE id = -1")
     with follow_source(*arguments, "--full-refresh"):
         assert is_equal(shop, mirror)
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import sqlite3
+import threading
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ FUNCTIONS: dict[str, Callable[[Record], list[Record]]] = {
     "rename": lambda row: [{"number": row["id"], "n": row["n"]}],
     "shift": lambda row: [{"id": row["id"] + 1, "n": row["n"]}],
     "explode": lambda row: [{"id": row["id"], "part": part} for part in range(row["n"] % 4)],
+    "where_am_i": lambda row: [row | {"thread": threading.current_thread().name}],
     "forge": lambda row: [{"id": row["id"], "n": row["n"], "_change": "delete"}],
 }
 

@@ -1,0 +1,52 @@
+"""Keeps the values of a field whose name the task needs for one of its own, such as `_change` or `_site`."""
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Permanent, Schema
+from collect_node.plugin.context import SITE
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.tables import RESERVED_NAME, rename_reserved_field
+from node.execution.host.plugins import JobPlugins
+from node.spec import streams
+
+
+def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: JobPlugins | None) -> Batch:
+    """Return the batch with other names for its `reserved` fields. `plugins`: the job that tells the user so."""
+    fields = list_batch_fields(batch)
+    names = {name: rename_reserved_field(name, fields) for name in fields if name in reserved}
+    if not names:
+        return batch
+    if plugins is not None:
+        for name, new in names.items():
+            plugins.count_changed_values(name, RESERVED_NAME.format(new), len(batch.records))
+    declared = tuple(replace(field, name=names.get(field.name, field.name)) for field in batch.schema.fields)
+    batch = replace(batch, schema=Schema(declared, batch.schema.key))
+    if isinstance(batch.records, Columns):
+        table = batch.records.table
+        return replace(batch, records=Columns(table.rename_columns([names.get(n, n) for n in table.column_names])))
+    records = [{names.get(name, name): value for name, value in record.items()} for record in batch.records]
+    return replace(batch, records=records)
+
+
+def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
+    """Rename the field `_site` of a batch that a site is about to send, because the main mesh sets that field.
+
+    Raises Permanent if the field is part of a key, or is spelled in another case.
+    """
+    passed = plugins.job.passed
+    if passed and passed[batch.end - 1] >= len(plugins.spec.transform):  # the main mesh has returned this dead letter
+        return batch
+    names = [name for name in list_batch_fields(batch) if name.strip().casefold() == SITE]
+    if not names:
+        return batch
+    rule = streams.merge_stream_rules(plugins.spec, plugins.stream_name or batch.stream)
+    keys = [batch.schema.key, rule.key or (), *(table.get("key") or () for table in plugins.spec.sink)]
+    if names != [SITE] or any(SITE in key for key in keys):
+        raise Permanent(
+            f"the source has a field {names[-1]}, which the name of the site would overwrite; add the transform "
+            f'`fields` with rename = {{ "{names[-1]}" = "source_site" }}',
+            code="column",
+        )
+    return rename_reserved_fields(batch, [SITE], plugins)

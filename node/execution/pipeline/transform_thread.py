@@ -1,0 +1,59 @@
+"""Keeps the event loop free while a transform computes for long, so that the other jobs of a worker go on."""
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+_POLL_SECONDS = 0.25
+
+
+class TransformThread:
+    """Runs the transforms of one batch in a thread of their own, which can hand single steps back to the event loop.
+
+    A job that is cancelled does not wait for its thread. The thread then ends after its current step.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._is_abandoned = threading.Event()
+        self._loop_thread = threading.get_ident()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is the thread, and not the event loop."""
+        return threading.get_ident() != self._loop_thread
+
+    async def run(self, work: Callable[[], T]) -> T:
+        executor = concurrent.futures.ThreadPoolExecutor(1, "transforms")  # costly ones must not fill a shared pool
+        try:
+            return await self._loop.run_in_executor(executor, work)
+        finally:
+            self._is_abandoned.set()
+            executor.shutdown(wait=False)
+
+    def call_here(self, step: Callable[[], T]) -> T:
+        """Call a step in the thread. Raises CancelledError if the job has ended meanwhile."""
+        result = step()
+        self._require_job()
+        return result
+
+    def call_on_loop(self, step: Callable[[], T]) -> T:
+        """From the thread, call a step that need not be thread-safe, such as a function of the user."""
+
+        async def call() -> T:
+            self._require_job()
+            return step()
+
+        self._require_job()
+        future = asyncio.run_coroutine_threadsafe(call(), self._loop)
+        while concurrent.futures.wait([future], _POLL_SECONDS).not_done:  # the loop may be closed before the call
+            self._require_job()
+        return future.result()
+
+    def _require_job(self) -> None:
+        if self._is_abandoned.is_set():
+            raise concurrent.futures.CancelledError

@@ -1,0 +1,163 @@
+"""A new load of a mirror deletes no row of somebody else unasked. Each copy is read and changed with its own client."""
+
+import contextlib
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import bson
+import pyarrow as pa
+import pymongo
+import pytest
+from deltalake import write_deltalake
+
+from collect_node import AsyncClient, Unconfirmed
+from tests.integration.test_empty_input import Job, build_target, run_duckdb, run_sqlite
+from tests.node.running import RunningNode, wait_until_ready
+from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.mesh import wait_until
+
+pytestmark = pytest.mark.slow
+RETYPE = "ALTER TABLE orders ALTER n TYPE bigint"
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("node")
+
+
+@pytest.fixture(scope="module")
+def node(root: Path) -> Iterator[RunningNode]:
+    with contextlib.closing(RunningNode(root, settings={"network.allow": "127.0.0.1"})) as running:
+        running.run(wait_until_ready(running.app))
+        yield running
+
+
+@pytest.fixture
+async def job(node: RunningNode, root: Path) -> AsyncIterator[Job]:
+    async with AsyncClient([node.url]) as client:
+        yield (job := Job(client, root, f"t{uuid.uuid4().hex}"))
+        await client.delete_task(job.name, yes=True)
+
+
+@pytest.fixture
+def shop(postgresql_logical: str) -> ScratchDatabase:
+    base = ScratchDatabase(postgresql_logical)
+    base.run("CREATE TABLE orders (id int PRIMARY KEY, n int)", "INSERT INTO orders VALUES (1, 1), (2, 2), (3, 3)")
+    return base
+
+
+def follow_shop(shop: ScratchDatabase, idle_timeout: float = 0.05) -> dict[str, Any]:
+    return {"plugin": "postgresql-changes", "url": shop.url, "idle_timeout": idle_timeout}
+
+
+def mirror_into(job: Job) -> dict[str, Any]:
+    return {"plugin": "sql", "path": f"{job.name}.db", "table": "{stream}"}
+
+
+def query_mirror(job: Job, statement: str = "SELECT id FROM orders ORDER BY id") -> list[Any]:
+    return run_sqlite(job.root / f"{job.name}.db", statement)
+
+
+def add_row(sink: dict[str, Any], root: Path) -> None:
+    if sink["plugin"] == "mongodb":
+        with pymongo.MongoClient[dict[str, Any]](sink["url"]) as client:
+            client.get_default_database().orders.insert_one({"id": 99})
+    elif sink["plugin"] == "delta":
+        schema = pa.schema([pa.field("id", pa.int32(), nullable=False), pa.field("n", pa.int32())])
+        write_deltalake(root / sink["path"], pa.Table.from_pylist([{"id": 99}], schema), mode="append")
+    elif sink["plugin"] == "sql":
+        run_duckdb(root / sink["path"], "INSERT INTO orders VALUES (99, 0)")
+    else:
+        run_sqlite(root / sink["url"].rpartition("/")[2], "INSERT INTO orders VALUES (99, 0)")
+
+
+async def test_a_load_that_would_delete_added_rows_needs_a_confirmation(job: Job, shop: ScratchDatabase) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    shop.run("TRUNCATE orders", "INSERT INTO orders SELECT i, i FROM generate_series(1, 5) i")
+    shop.run("DELETE FROM orders WHERE id = 1", "UPDATE orders SET id = 6 WHERE id = 2", "UPDATE orders SET n = 0")
+    await job.run()
+    query_mirror(job, "INSERT INTO orders VALUES (99, 0)")
+    for request in ({"full_refresh": True}, {"streams": ["orders"], "full_refresh": True}):
+        with pytest.raises(Unconfirmed, match="somebody else"):
+            await job.run(**request)
+    shop.run(RETYPE)
+    for _ in range(2):
+        assert "added to its copy, 1 in all" in str((await job.run()).error)
+    assert query_mirror(job) == [3, 4, 5, 6, 99]
+    query_mirror(job, "DELETE FROM orders WHERE id = 99")
+    shop.run("DELETE FROM orders WHERE id = 3")
+    assert (await job.run()).state == "succeeded"
+    query_mirror(job, "INSERT INTO orders VALUES (98, 0)")
+    await job.client.control_task(job.name, "run", {"full_refresh": True, "streams": ["orders"]}, yes=True)
+
+    async def is_replaced() -> bool:
+        return query_mirror(job) == [4, 5, 6]
+
+    await wait_until(is_replaced, "the confirmed refresh", within=120, every=0.05)
+
+
+async def test_a_load_of_a_filtered_mirror_warns_of_added_rows(job: Job, shop: ScratchDatabase) -> None:
+    steps = [{"plugin": "fields", "where": "n > 1"}]
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental", transform=steps)
+    query_mirror(job, "INSERT INTO orders VALUES (99, 0)")
+    with pytest.raises(Unconfirmed, match="somebody else"):
+        await job.run(full_refresh=True)
+    shop.run(RETYPE)
+    assert "may not have been from this task" in " ".join((await job.run()).warnings)
+
+
+async def test_rows_that_a_running_task_has_just_written_are_its_own(job: Job, shop: ScratchDatabase) -> None:
+    spec = {"name": job.name, "mode": "incremental", "source": follow_shop(shop, 600), "sink": mirror_into(job)}
+    await job.client.submit_task(spec)
+
+    async def has_streamed() -> bool:
+        shop.run("INSERT INTO orders SELECT max(id) + 1, 0 FROM orders")
+        changes = (await job.client.get_task(job.name)).changes
+        return bool(changes and changes.streaming and len(query_mirror(job)) > 20)
+
+    await wait_until(has_streamed, "streamed rows", within=120, every=0.05)
+    shop.run("INSERT INTO orders SELECT max(id) + 1, 0 FROM orders")
+    await job.client.control_task(job.name, "run", {"full_refresh": True})
+
+
+@pytest.mark.parametrize("kind", ["duckdb", "sqlalchemy", "mongodb", "delta"])
+async def test_each_kind_of_sink_counts_its_mirror(
+    job: Job, shop: ScratchDatabase, kind: str, request: pytest.FixtureRequest
+) -> None:
+    target = build_target(kind, job.root, request)
+    await job.submit(follow_shop(shop) | {"table": "orders"}, target.sink, mode="incremental")
+    shop.run("INSERT INTO orders VALUES (4, 4), (5, 5)", "DELETE FROM orders WHERE id = 1")
+    await job.run()
+    assert not (await job.run(full_refresh=True)).warnings
+    add_row(target.sink, job.root)
+    shop.run(RETYPE)
+    assert "added to its copy, 1 in all" in str((await job.run()).error)
+    assert target.read_ids() == [2, 3, 4, 5, 99]
+
+
+@pytest.mark.parametrize("on_delete", ["delete", "keep"])
+async def test_a_key_may_pass_from_one_document_to_another(job: Job, mongodb: str, on_delete: str) -> None:
+    with pymongo.MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
+        orders = client[job.name].create_collection("orders", changeStreamPreAndPostImages={"enabled": True})
+        copy = client[f"{job.name}_copy"].orders
+        orders.insert_many([{"code": code} for code in "abc"])
+        source = {"plugin": "mongodb-changes", "url": f"{mongodb}/{job.name}", "idle_timeout": 0.05}
+        sink = {"plugin": "mongodb", "url": f"{mongodb}/{job.name}_copy", "collection": "{stream}"}
+        await job.submit(source, sink | {"key": ["code"], "on_delete": on_delete}, mode="incremental")
+        orders.update_one({"code": "a"}, {"$set": {"code": "d"}})
+        orders.delete_one({"code": "b"})
+        orders.insert_many([{"code": code} for code in "ab"])
+        run = await job.run()
+        assert run.state == "succeeded", run.error
+
+        def read_copy() -> dict[str, bson.ObjectId]:
+            return {document["code"]: document["_source_id"] for document in copy.find()}
+
+        expected = {document["code"]: document["_id"] for document in orders.find()}
+        assert read_copy() == expected
+        assert (await job.client.diff(job.name)).state == "equal"
+        copy.update_one({"code": "c"}, {"$set": {"_source_id": 0}})
+        await job.client.diff(job.name, repair=True, yes=True)
+        assert read_copy() == expected

@@ -1,0 +1,61 @@
+"""An expression leaves the event loop to the other tasks, and a transform of the user stays in that loop."""
+
+import asyncio
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from plugins.transforms.expressions import evaluation
+from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
+
+
+def create_task(folder: Path) -> RealTask:
+    (folder / "in.csv").write_text("id\n1\n2\n")
+    steps = [use_fields(where="id > 1"), use_function("where_am_i"), use_fields(compute={"twice": "id::int * 2"})]
+    sink = {"plugin": "sql", "path": "copy.db", "table": "t"}
+    return RealTask(folder, source={"plugin": "csv", "path": "in.csv"}, transform=steps, sink=[sink])
+
+
+class HeldQueries:
+    """Each query of DuckDB that has rows waits for `release`, as a costly one would take its time."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.begun = asyncio.Event()
+        self.release = threading.Event()
+        self.threads: list[threading.Thread] = []
+        loop = asyncio.get_running_loop()
+        select_items = evaluation._select_items
+
+        def select_late(cursor: Any, items: Any, table: Any) -> Any:
+            if len(table):
+                assert threading.current_thread() is not threading.main_thread()
+                self.threads.append(threading.current_thread())
+                loop.call_soon_threadsafe(self.begun.set)
+                self.release.wait(60)
+            return select_items(cursor, items, table)
+
+        monkeypatch.setattr(evaluation, "_select_items", select_late)
+
+
+async def test_the_loop_runs_while_an_expression_computes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    queries = HeldQueries(monkeypatch)
+    run = asyncio.create_task(create_task(tmp_path).run_solo())
+    await asyncio.wait_for(queries.begun.wait(), 60)
+    queries.release.set()
+    report = await run
+    assert (report.state, report.letters) == ("done", ())
+    assert query_sqlite(tmp_path / "copy.db", "SELECT thread, twice FROM t") == [(threading.current_thread().name, 4)]
+
+
+async def test_a_cancelled_job_does_not_wait_for_an_expression(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    queries = HeldQueries(monkeypatch)
+    run = asyncio.create_task(create_task(tmp_path).run_solo())
+    await asyncio.wait_for(queries.begun.wait(), 60)
+    run.cancel()
+    await asyncio.wait([run])
+    assert queries.threads[0].is_alive()
+    queries.release.set()
+    await asyncio.to_thread(queries.threads[0].join)
+    assert len(queries.threads) == 1
