@@ -77,7 +77,7 @@ class CollectionCopy:
                         seen.update(names)
                     if self.has_own_ids:
                         for record in records:
-                            record["_id"] = record.pop(SOURCE_ID, record["_id"])
+                            record["_id"] = record.get(SOURCE_ID, record["_id"])
                     yield Batch("", [*map(self._drop_other_fields, records)], None, None, rejected=rejected)
 
     def _drop_other_fields(self, record: Record) -> Record:

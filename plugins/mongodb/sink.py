@@ -297,7 +297,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             ),
             system=NATIVE[0],
             seeks=seeks,
-            added_fields=("_id",),
+            added_fields=("_id", sites.SOURCE_ID) if collection.has_own_ids else ("_id",),
             is_shared=is_shared,
             time_unit="ms",
         )
@@ -317,12 +317,13 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
         dropped = CHANGE_FIELDS if copy.changes else ()
         records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
-        if copy.changes and has_own_ids(copy.key):
-            records = [*map(move_source_id, records)]
         try:
+            if copy.changes and has_own_ids(copy.key):
+                records = [*map(move_source_id, records)]
             encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
-        except RecordError as error:
-            raise Permanent(f"a document of the repair is refused: {error.reason}", code="not-repairable") from None
+        except (RecordError, ValueError) as error:
+            reason = error.reason if isinstance(error, RecordError) else error
+            raise Permanent(f"a document of the repair is refused: {reason}", code="not-repairable") from None
         with translate_mongo_errors(self.options):
             mark = build_mark(choose_on_delete(self.options.on_delete, changes=True)) if copy.changes else {}
             collection = await self._open_copy(copy)

@@ -46,7 +46,7 @@ def _list_transforms(case: Case) -> list[dict[str, Any]]:
         options["keep"] = sorted({*options["keep"], key_column, *["ref"] * len(steps)})
     if options:
         steps.append({"plugin": "fields", **options})
-    if key_column == "_id" and case.sink == "mongodb" and case.key == "other-key":  # MongoDB cannot change an _id
+    if case.source == case.sink == "mongodb" and case.key == "other-key":  # an upsert cannot change an _id
         steps.append({"plugin": "fields", "rename": {"_id": "_source_id"}})
     return steps
 
