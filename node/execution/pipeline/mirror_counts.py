@@ -57,9 +57,9 @@ async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) 
             if sink is None:
                 continue
             for table, rows in expected.items():
-                found = await _count_rows(plugins, sink, table) or 0
-                if found > rows and not (await sink.describe_copy(_locate_copy(plugins, table))).is_shared:
-                    grown[table] = found
+                stored = await _count_rows(plugins, sink, table) or 0
+                if stored > rows and not (await sink.describe_copy(_locate_copy(plugins, table))).is_shared:
+                    grown[table] = stored
     return grown
 
 
@@ -130,19 +130,19 @@ class MirrorCounts:
         counted_at, problem = self._problems.get(table, (-math.inf, ""))
         if problem and self._now() - counted_at < RECOUNT_SECONDS:
             return problem
-        found = (await count_grown_mirrors(self._plugins, {table: count.rows})).get(table)
-        if found is None:
+        stored = (await count_grown_mirrors(self._plugins, {table: count.rows})).get(table)
+        if stored is None:
             return ""
         if count.is_estimate:
             self._plugins.warn(
-                f"table {table} was loaded again, and the load replaced up to {found - count.rows:,} rows that may not "
-                "have been from this task; keep your own rows in another table"
+                f"table {table} was loaded again, and the load replaced up to {stored - count.rows:,} rows that may "
+                "not have been from this task; keep your own rows in another table"
             )
             return ""
         stream = table if self._plugins.binder.has_several_streams else ""
         problem = (
             "it must be loaded again, but that would delete the rows that somebody else has added to its copy, "
-            f"{found - count.rows:,} in all; move them to another table, or give them up with "
+            f"{stored - count.rows:,} in all; move them to another table, or give them up with "
             f"`{self._plugins.format_run_command('--full-refresh', stream)}`"
         )
         self._problems[table] = self._now(), problem

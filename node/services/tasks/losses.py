@@ -105,8 +105,8 @@ class CopyInspections:
         try:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")
-            found = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
-            names = [*dict.fromkeys([*found.foreign, *await _list_grown_mirrors(copies, found.grown, find_copies)])]
+            answer = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
+            names = [*dict.fromkeys([*answer.foreign, *await _list_grown_mirrors(copies, answer.grown, find_copies)])]
             effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
         except (NoAnswer, Refused) as error:
             names = [*copies.tables] if copies.has_same_sink else []
