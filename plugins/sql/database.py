@@ -632,15 +632,14 @@ class Database(abc.ABC):
     async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
         """Find the ordinary tables in which a transaction can replace all rows without any effect on other data.
 
-        They have no foreign key in either direction, no trigger that changes rows, and no generated column.
+        They have no foreign key in either direction, no trigger, and no generated column.
         """
         plain = set()
         for name in {*names} & {*await self.list_tables(schema)} if names else ():
             rules = await self.read_write_rules(schema, name)
             keys = [await self.read_foreign_keys(schema, name, incoming=incoming) for incoming in (True, False)]
-            if not (
-                rules.has_triggers or rules.generated or any(keys) or await self.explain_missing_rollback(schema, name)
-            ):
+            is_special = rules.generated or any(keys) or await self.read_triggers(schema, name)
+            if not (is_special or await self.explain_missing_rollback(schema, name)):
                 plain.add(name)
         return plain
 

@@ -76,6 +76,9 @@ class BatchReader(msgspec.Struct, frozen=True):
         encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
         if page.rows and encoding and _fill_encoded_rows(batch, rows, page, None, encoding):
             return batch
+        # A sink with an encoding is PostgreSQL. It inserts records of many tables in one round trip, but not columns.
+        if context.accepts_columns and not context.accepts_encoding and _fill_columns(batch, rows, page, None):
+            return batch
         records, rejected = rows.convert_page(page)
         batch.records = records
         batch.bytes = estimate_bytes(records)

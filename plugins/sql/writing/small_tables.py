@@ -106,6 +106,9 @@ class _LockedWriter(ShardWriter):
     async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
         """The transaction has described the table itself."""
 
+    async def _check_triggers(self, name: str, fields: Collection[str]) -> None:
+        """A table with a trigger is declined."""
+
 
 class _SmallTable:
     """A run and its table. `is_created`: this group has created the table before its transaction."""
