@@ -45,11 +45,10 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
     assert len(json.loads(collect("try", "task.toml", "-o", "json"))["records"]) == 5
 
     collect("copy", "shop", "lake/", "--save", "saved.toml")
-    assert tomllib.loads(Path("saved.toml").read_text())["source"].keys() == {
-        "plugin",
-        "connection",
-        "schema",
-        "exclude",
+    assert tomllib.loads(Path("saved.toml").read_text())["source"] == {
+        "plugin": "sql",
+        "connection": "shop",
+        "schema": "*",
     }
     collect("connections", "add", "shop")
     collect("connections", "remove", "shop", "--local")
