@@ -121,6 +121,8 @@ def publish_pages(workshop: Workshop, url: str) -> None:
 
 def create_wagtail(workshop: Workshop, kind: str) -> str:
     url = workshop.create_database(kind)
+    if kind == "mysql":  # some builds of the server have a default that cannot hold all titles
+        oracle.run_statement(url, "ALTER DATABASE CHARACTER SET utf8mb4")
     manage_wagtail(workshop, url, "migrate")
     publish_pages(workshop, url)
     return url
