@@ -94,7 +94,8 @@ class RowMover:
             conditions.append(db.build_row_difference([stored[name] for name in values], [*values.values()]) or "1 = 1")
             other = f"{self.schemas.quote_table(move.staging)} AS staged"
             assignments = {db.quote_name(name): value for name, value in values.items()}
-            await db.execute(db.build_joined_update(table, other, " AND ".join(conditions), assignments))
+            only = await self.schemas.quote_only(move.name)
+            await db.execute(db.build_joined_update(only, other, " AND ".join(conditions), assignments))
 
     def _order_moves(
         self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]]

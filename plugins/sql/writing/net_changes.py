@@ -203,14 +203,15 @@ class ChangeWriter(ShardWriter):
         columns = await self.schemas.describe_columns(table)
         if not columns:
             return
+        only = await self.schemas.quote_only(table)
         where = join_and([self.schemas.own_rows, where])
         if self.on_delete == "delete":
             await delete_rows(db, quoted, await self.schemas.find_foreign_keys(table, incoming=True), where)
             await self.state.record_deletions(table, MAX_VERIFIED_ROWS)
         elif self.on_delete == "soft_delete":
-            await db.execute(*build_soft_delete(db, quoted, where.text), *where.values)
+            await db.execute(*build_soft_delete(db, only, where.text), *where.values)
         elif CHANGE in columns:
-            await db.execute(f"UPDATE {quoted} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
+            await db.execute(f"UPDATE {only} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
 
     async def _keep_moved_rows(self, write: RowMove) -> None:
         db = self.db
@@ -257,12 +258,13 @@ class ChangeWriter(ShardWriter):
             await self._require_rows(table, key_columns, keys)
         fields = [field for field in write.values if field not in self._key and not field.startswith(_ORIGIN)]
         columns, rows = await self._encode_fields(write, fields)
+        only = await self.schemas.quote_only(self.get_table(write.name))
         if columns and len(rows) <= MAX_SINGLE_UPDATES:
-            await db.update_rows(table, key_columns, keys, columns, rows)
+            await db.update_rows(only, key_columns, keys, columns, rows)
         elif columns:
             async with self._stage_values(table, [*key_columns, *columns], map(operator.add, keys, rows)) as staged:
                 assigned = dict(zip((column.quoted for column in columns), staged[len(key_columns) :], strict=True))
-                await db.execute(db.build_joined_update(table, _VALUES, _join_on(table, key_columns, staged), assigned))
+                await db.execute(db.build_joined_update(only, _VALUES, _join_on(table, key_columns, staged), assigned))
 
     async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
         """Copy rows from `MOVED_ROWS` to their new keys. Each of the `moves` has the old key, and then the new one."""

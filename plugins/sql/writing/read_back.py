@@ -243,15 +243,16 @@ class TableCopy(SinkPart):
     async def _remove_rows(self, key: Sequence[Column], keys: Sequence[Sequence[Any]], on_delete: OnDelete) -> None:
         db = self.db
         table = self.schemas.quote_table(self.name)
+        only = await self.schemas.quote_only(self.name)
         for where in self._match_keys(key, keys):
             if on_delete == "delete":
-                [[count]] = await db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)
+                [[count]] = await db.fetch_rows(f"SELECT count(*) FROM {only} WHERE {where.text}", *where.values)
                 await delete_rows(db, table, await self.schemas.find_foreign_keys(self.name, incoming=True), where)
                 await self.state.record_deletions(self.name, count)
             elif on_delete == "soft_delete":
-                await db.execute(*build_soft_delete(db, table, where.text), *where.values)
+                await db.execute(*build_soft_delete(db, only, where.text), *where.values)
             else:
-                await db.execute(f"UPDATE {table} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
+                await db.execute(f"UPDATE {only} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
 
 
 class _RepairWriter(ShardWriter):

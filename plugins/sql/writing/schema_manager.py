@@ -80,6 +80,11 @@ class SchemaManager:
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)
 
+    async def quote_only(self, name: str) -> str:
+        """Quote a table for UPDATE or FROM, so that the rows of the tables that inherit from it are not included."""
+        table = await self.describe_table(name)
+        return f"ONLY {self.quote_table(name)}" if table and table.inherited else self.quote_table(name)
+
     def name_sibling(self, name: str, sibling: str) -> str:
         """Return the name of the table `sibling` in the schema of the table `name`."""
         if self.schema != ALL_SCHEMAS:

@@ -270,7 +270,8 @@ class RowTransfer:
             if on_delete == "delete":
                 await delete_rows(self._db, quoted_name, references, where)
             else:
-                await self._db.execute(*build_soft_delete(self._db, quoted_name, where.text), *where.values)
+                only = await self._schemas.quote_only(name)
+                await self._db.execute(*build_soft_delete(self._db, only, where.text), *where.values)
             await self._db.execute(f"DELETE FROM {key_table} WHERE {old.text}", *old.values)
 
     async def _check_table_empty(self, table: str) -> None:

@@ -667,6 +667,7 @@ class ShardWriter(SinkPart):
         db = self.db
         destination = self._destinations[write.name]
         quoted_name = self.schemas.quote_table(destination.table)
+        only = await self.schemas.quote_only(destination.table)
         on_delete = self._choose_on_delete(removes=write.removes)
         change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and on_delete == "keep"]
         columns = await self._find_columns(destination.table, [*self._key, *change_fields])
@@ -683,12 +684,12 @@ class ShardWriter(SinkPart):
                     await delete_rows(db, quoted_name, destination.references, where)
                     await self.state.record_deletions(destination.table, len(chunk))
                 elif on_delete == "soft_delete":
-                    await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
+                    await db.execute(*build_soft_delete(db, only, where.text), *where.values)
                 else:
                     bound = {columns[field].quoted: db.bind_encoded(columns[field], value) for field, value in changes}
                     listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
                     values = [value for _, value in bound.values()]
-                    await db.execute(f"UPDATE {quoted_name} SET {listed} WHERE {where.text}", *values, *where.values)
+                    await db.execute(f"UPDATE {only} SET {listed} WHERE {where.text}", *values, *where.values)
 
     async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
         columns = await self.schemas.describe_columns(table)

@@ -185,3 +185,19 @@ def test_the_state_tables_have_their_own_schema_if_the_user_may_create_it(postgr
     read_result("t.csv", "t.duckdb")
     with duckdb.connect("t.duckdb", read_only=True) as db:
         assert db.execute("SELECT table_name FROM duckdb_tables() WHERE schema_name = 'main'").fetchall() == [("t",)]
+
+
+INHERITANCE = """
+    CREATE TABLE parent (id int PRIMARY KEY, note text); CREATE TABLE child (PRIMARY KEY (id)) INHERITS (parent)
+"""
+FAMILY = "INSERT INTO parent VALUES (1, 'parent'); INSERT INTO child VALUES (1, 'child'), (2, 'child')"
+
+
+def test_a_deleted_row_is_not_marked_in_the_tables_that_inherit(postgresql: str) -> None:
+    shop = create_database(postgresql, f"{INHERITANCE}; {FAMILY}")
+    reports = create_database(postgresql, f"{INHERITANCE}; ALTER TABLE parent ADD _deleted_at timestamptz")
+    command = (shop, reports, "--key", "id", "--set", "sink.on_delete=soft_delete")
+    read_result(*command)
+    run_psql(shop, "DELETE FROM ONLY parent")
+    read_result(*command)
+    assert run_psql(reports, "SELECT note FROM parent WHERE _deleted_at IS NOT NULL") == ["parent"]
