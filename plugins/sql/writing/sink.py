@@ -447,7 +447,7 @@ class SqlSink(
         name = self.options.table
         await self._ownership.refresh_claims()
         columns = self._ownership.list_written_columns(name, await db.describe_table(self.options.schema, name))
-        return await db.digest_table(self._schemas.quote_table(name), columns) if columns else ""
+        return await db.digest_table(await self._schemas.quote_only(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)

@@ -65,7 +65,8 @@ async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableM
     comparable = [name for name in names if table.columns[name].value_type == move.columns[name].value_type]
     if not comparable or schemas.site:
         return False
-    stored = await db.digest_table(schemas.quote_table(move.name), [table.columns[name] for name in comparable])
+    only = await schemas.quote_only(move.name)
+    stored = await db.digest_table(only, [table.columns[name] for name in comparable])
     staged = await db.digest_table(schemas.quote_table(move.staging), [move.columns[name] for name in comparable])
     return stored != staged
 

@@ -201,3 +201,15 @@ def test_a_deleted_row_is_not_marked_in_the_tables_that_inherit(postgresql: str)
     run_psql(shop, "DELETE FROM ONLY parent")
     read_result(*command)
     assert run_psql(reports, "SELECT note FROM parent WHERE _deleted_at IS NOT NULL") == ["parent"]
+
+
+def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: str) -> None:
+    shop = create_database(postgresql, f"{INHERITANCE}; {FAMILY}")
+    reports = create_database(postgresql, INHERITANCE)
+    rows = "SELECT tableoid::regclass, * FROM parent ORDER BY note, id"
+    for _ in range(2):
+        run_psql(shop, "UPDATE parent SET note = note || '!'")
+        assert not read_result(shop, reports).warnings
+        assert run_psql(reports, rows) == run_psql(shop, rows)
+    done = subprocess.run([*COMMAND[:-1], "diff", shop, reports], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
