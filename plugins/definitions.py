@@ -15,11 +15,12 @@ from collect_node.plugin import types
 from collect_node.plugin.types import Field, Type
 
 ObjectKind = Literal[
-    "view", "foreign table", "extension table", "function", "primary key", "unique index", "index", "foreign key",
-    "default", "generation expression", "check constraint", "trigger", "partition key",
+    "view", "foreign table", "extension table", "large object table", "function", "full-text rowid", "primary key",
+    "unique index", "index", "foreign key", "default", "generation expression", "check constraint", "trigger",
+    "partition key",
 ]  # fmt: skip
 """In the order of the report. A default includes a sequence that fills the column."""
-STANDALONE_KINDS = ("view", "foreign table", "extension table", "function")
+STANDALONE_KINDS = ("view", "foreign table", "extension table", "large object table", "function")
 """These have a name of their own. All others are parts of a table."""
 MAX_NAMES = 3
 """Names that a message gives as examples."""

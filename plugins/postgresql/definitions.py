@@ -64,6 +64,9 @@ parts(relation, kind, columns, declaration) AS (
   FROM listed WHERE is_member = (relkind IN ('r', 'p')))
 SELECT kind, nspname::text, relname::text, columns, declaration FROM parts JOIN listed ON oid = relation
 UNION ALL
+SELECT 'large object table', 'pg_catalog', 'pg_largeobject', '', '' FROM wanted
+WHERE space = '*' AND title IS NULL AND EXISTS (SELECT FROM pg_largeobject_metadata)
+UNION ALL
 SELECT 'function', nspname::text, proname::text, '', ''
 FROM pg_proc AS p JOIN spaces ON spaces.oid = pronamespace, wanted
 WHERE title IS NULL AND p.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass)"""  # noqa: S608

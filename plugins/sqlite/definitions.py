@@ -1,4 +1,4 @@
-"""Reads the columns and the other objects of all tables with two statements."""
+"""Reads the columns and the other objects of all tables with three statements."""
 
 import re
 
@@ -6,6 +6,7 @@ from plugins.definitions import Definitions
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sqlite import types
+from plugins.sqlite.virtual_tables import parse_virtual_table
 
 _CHECK_OR_TEXT = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/|\b(CHECK)\b""", re.IGNORECASE | re.DOTALL
@@ -18,6 +19,10 @@ async def read_definitions(db: Database, table: str | None) -> Definitions:
     rows = [*await db.fetch_rows(_OBJECTS, table)]
     for name, text in await db.fetch_rows(f"{_LISTED} SELECT name, sql FROM tables WHERE sql LIKE '%check%'", table):  # noqa: S608
         rows += [("check constraint", name, "", "") for word in _CHECK_OR_TEXT.findall(text) if word]
+    for name, text in await db.fetch_rows(f"{_LISTED} SELECT name, sql FROM listed WHERE rootpage = 0", table):  # noqa: S608
+        virtual = parse_virtual_table(name, text)
+        if virtual and virtual.module.startswith("fts"):  # applications join on the rowid, but it is not a column
+            rows.append(("full-text rowid", name, "", ""))
     return build_definitions(rows, types.SYSTEM, types.from_native_type)
 
 

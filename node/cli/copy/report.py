@@ -156,7 +156,8 @@ def describe_differences(result: CopyResult) -> list[str]:
     for kind in get_args(ObjectKind):
         if names := result.left_out.get(kind):
             plural = "es" if kind.endswith("index") else "s"
-            examples = f" ({abbreviate_names(names)})" if kind in (*STANDALONE_KINDS, "primary key") else ""
+            is_named = kind in (*STANDALONE_KINDS, "full-text rowid", "primary key")
+            examples = f" ({abbreviate_names(names)})" if is_named else ""
             objects.append(f"{len(names):,} {kind}{plural * (len(names) != 1)}{examples}")
     changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
     lines = [f"Left out: {', '.join(objects)}"] if objects else []

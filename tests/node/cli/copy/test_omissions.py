@@ -143,6 +143,13 @@ def test_what_sqlite_tolerates_is_named(request: pytest.FixtureRequest) -> None:
     assert encoded == {"uses: data": 2, "uses: other": 1}, result.changed_values
 
 
+def test_data_outside_of_the_columns_is_named(postgresql: str, request: pytest.FixtureRequest) -> None:
+    statements = ["CREATE VIRTUAL TABLE notes USING fts5(body)", "INSERT INTO notes (rowid, body) VALUES (77, 'a')"]
+    assert read_result(create_shop("sqlite", request, statements), "notes.db").left_out["full-text rowid"] == ["notes"]
+    shop = create_database(postgresql, "CREATE TABLE files AS SELECT lo_from_bytea(0, 'content') AS file")
+    assert read_result(shop, "files.db").left_out == {"large object table": ["pg_catalog.pg_largeobject"]}
+
+
 def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
     generator = random.Random(2)
     extreme = [struct.unpack("d", generator.randbytes(8))[0] for _ in range(2000)]
