@@ -11,6 +11,7 @@ import functools
 import hashlib
 import itertools
 import math
+import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
@@ -131,6 +132,11 @@ _AS_TEXT: dict[str, tuple[str, JsonConverter]] = {
 _MAX_INTEGERS = {"int2": 2**15 - 1, "int4": 2**31 - 1}
 _NATIVE_ARRAYS = {"int2[]", "int4[]", "int8[]", "text[]", "varchar[]", "bool[]"}
 
+_STATE_NAME = re.compile(rf"\bschema {STATE_SCHEMA}\b")
+_STATE_REMEDY = (
+    "another user has created the tables in which copies keep their state; ask for `GRANT USAGE ON SCHEMA "
+    f"{STATE_SCHEMA} TO user` and `GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {STATE_SCHEMA} TO user`"
+)
 _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "08": (Retryable, "unreachable", ""),
     "22": (Permanent, "value", ""),
@@ -919,6 +925,8 @@ class Postgresql(ServerDatabase):
             return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
+        if code == "permission" and _STATE_NAME.search(str(error)):
+            remedy = _STATE_REMEDY
         text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
         text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
         return self._build_error(text, kind, code, remedy)

@@ -1,6 +1,7 @@
 """Copies between real servers, judged by their own clients."""
 
 import json
+import re
 import shutil
 import subprocess
 import uuid
@@ -213,3 +214,15 @@ def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: 
         assert run_psql(reports, rows) == run_psql(shop, rows)
     done = subprocess.run([*COMMAND[:-1], "diff", shop, reports], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_a_second_user_is_told_how_to_share_the_state(postgresql: str) -> None:
+    user = f"loader{uuid.uuid4().hex[:8]}"
+    reports = create_database(postgresql, f"CREATE ROLE {user} LOGIN; GRANT CREATE ON SCHEMA public TO {user}")
+    Path("t.csv").write_text("id\n1\n")
+    read_result("t.csv", reports)
+    command = ("t.csv", reports.replace("postgres@", f"{user}@"), "--sink-table", "other")
+    _, message = read_error(*command)
+    run_psql(reports, "; ".join(f"{grant} {user}" for grant in re.findall(r"`(GRANT .*? TO) user`", message)))
+    read_result(*command)
+    assert run_psql(reports, "SELECT id FROM other") == ["1"]
