@@ -117,6 +117,11 @@ class SqlOptions(PluginOptions, kw_only=True):
     def parsed_url(self) -> DatabaseUrl:
         return parse_database_url(self.url or self._choose_file_dialect().prefix + self.path)
 
+    @property
+    def dialect(self) -> Dialect:
+        """Unlike `parsed_url`, it is also known if `path` is invalid."""
+        return parse_database_url(self.url).dialect if self.url else self._choose_file_dialect()
+
     def _choose_file_dialect(self) -> Dialect:
         name = self.path.lower()
         return max(

@@ -77,7 +77,7 @@ from plugins.sql.connection import (
 )
 from plugins.sql.database import MAX_GROUP_TABLES, Database
 from plugins.sql.state_place import locate_state
-from plugins.sql.url import load_dialects
+from plugins.sql.url import Dialect
 from plugins.sql.writing import small_tables
 from plugins.sql.writing.group_commit import commit_in_group
 from plugins.sql.writing.mirror import Mirror
@@ -146,9 +146,9 @@ class SqlSinkOptions(SqlTableOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not _is_table_name(self.table):
-            allowed = f"a name without the prefix {' or '.join(_list_reserved_prefixes())}"
-            raise InvalidOption("table", "is not a valid table name", allowed=allowed)
+        if not _is_table_name(self.table, self.dialect):
+            allowed = f"a name without the prefix {' or '.join(_list_reserved_prefixes(self.dialect))}"
+            raise InvalidOption("table", f"{self.table!r} is not a valid table name", allowed=allowed)
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
         self.check_schema(self.schema)
@@ -302,7 +302,7 @@ class SqlSink(
         if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
             raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
         name = self.options.table.replace(STREAM_PLACEHOLDER, batch.stream)
-        if not _is_table_name(name):
+        if not _is_table_name(name, self.options.dialect):
             raise Permanent(
                 f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
                 "prefix before {stream} in `table`",
@@ -686,9 +686,9 @@ def _group_sinks(sinks: Sequence[Sink[Any]]) -> Iterator[list[SqlSink]]:
             yield single[start : start + MAX_GROUP_TABLES]
 
 
-def _is_table_name(name: str) -> bool:
-    return bool(name) and name.isprintable() and not name.lower().startswith(_list_reserved_prefixes())
+def _is_table_name(name: str, dialect: Dialect) -> bool:
+    return bool(name) and name.isprintable() and not name.lower().startswith(_list_reserved_prefixes(dialect))
 
 
-def _list_reserved_prefixes() -> tuple[str, ...]:
-    return (*(prefix for dialect in load_dialects() for prefix in dialect.reserved_prefixes), "_collect_")
+def _list_reserved_prefixes(dialect: Dialect) -> tuple[str, ...]:
+    return (*dialect.reserved_prefixes, "_collect_")

@@ -226,3 +226,11 @@ def test_a_second_user_is_told_how_to_share_the_state(postgresql: str) -> None:
     run_psql(reports, "; ".join(f"{grant} {user}" for grant in re.findall(r"`(GRANT .*? TO) user`", message)))
     read_result(*command)
     assert run_psql(reports, "SELECT id FROM other") == ["1"]
+
+
+def test_only_sqlite_reserves_its_prefix(postgresql: str) -> None:
+    shop = create_database(postgresql, "CREATE TABLE sqlite_sequence AS SELECT 1 AS id; CREATE TABLE t (id int)")
+    reports = create_database(postgresql)
+    read_result(shop, reports)
+    assert run_psql(reports, "SELECT id FROM sqlite_sequence") == ["1"]
+    assert "'sqlite_sequence' is not a valid table name" in run_copy(shop, "shop.db").stderr
