@@ -85,6 +85,7 @@ class RowCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def rows(self) -> int:
+        """The number of rows that the mirror has if nobody else has changed it."""
         return self.added - self.removed
 
 

@@ -180,7 +180,7 @@ async def test_a_missing_range_field_is_an_error(tmp_path: Path) -> None:
         await collect_run(SqlSource, SqlSource.Options(path="x.db", table="t"), tmp_path, request)
 
 
-@pytest.mark.parametrize("options", [{}, {"table": "a", "query": "b", "key": "c"}])
+@pytest.mark.parametrize("options", [{"schema": "*"}, {"table": "a", "query": "b", "key": "c"}])
 def test_invalid_options_are_refused(options: dict[str, str]) -> None:
     with pytest.raises(OptionErrors):
         decode_options(SqlSource.Options, {"path": "x", **options})
