@@ -15,13 +15,17 @@ from collect_node.plugin import types
 from collect_node.plugin.types import Field, Type
 
 ObjectKind = Literal[
-    "view", "foreign table", "extension table", "large object table", "function", "full-text rowid", "primary key",
-    "unique index", "index", "foreign key", "default", "generation expression", "check constraint", "trigger",
-    "partition key",
+    "view", "foreign table", "extension table", "large object table", "zero-column table", "sequence", "function",
+    "full-text rowid", "primary key", "unique index", "index", "foreign key", "default", "generation expression",
+    "check constraint", "trigger", "partition key",
 ]  # fmt: skip
 """In the order of the report. A default includes a sequence that fills the column."""
-STANDALONE_KINDS = ("view", "foreign table", "extension table", "large object table", "function")
+STANDALONE_KINDS = (
+    "view", "foreign table", "extension table", "large object table", "zero-column table", "sequence", "function",
+)  # fmt: skip
 """These have a name of their own. All others are parts of a table."""
+UNCOPIED_KINDS = ("extension table", "large object table", "zero-column table")
+"""Their rows are not copied, so they are named even if the destination has such a table."""
 MAX_NAMES = 3
 """Names that a message gives as examples."""
 
@@ -89,7 +93,7 @@ def _iter_missing_objects(
     for wanted in source.objects:
         kind = wanted.kind
         if kind in STANDALONE_KINDS:
-            if kind == "extension table" or not (wanted.table in copied or present[kind, wanted.table, ""]):
+            if kind in UNCOPIED_KINDS or not (wanted.table in copied or present[kind, wanted.table, ""]):
                 yield wanted
         elif wanted.table in copied:
             table = copied[wanted.table].table

@@ -40,7 +40,13 @@ bases(domain, list, base, modifier) AS (
 domains(type, declaration) AS (
   SELECT type, format_type(base, modifier) || suffix
   FROM bases, LATERAL (VALUES (domain, ''), (list, '[]')) AS forms(type, suffix)
-  WHERE base NOT IN (SELECT domain FROM bases)),
+  WHERE base NOT IN (SELECT domain FROM bases)
+  UNION ALL
+  SELECT type, format_type(own.oid, NULL) || ' <' || (
+    SELECT string_agg(attname, ', ' ORDER BY attnum) FROM pg_attribute
+    WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped) || '>' || suffix
+  FROM pg_type AS own JOIN pg_class ON pg_class.oid = typrelid AND relkind = 'c',
+       LATERAL (VALUES (own.oid, ''), (typarray, '[]')) AS forms(type, suffix)),
 parts(relation, kind, columns, declaration) AS (
   SELECT attrelid, kind, attname::text, coalesce(declaration, format_type(atttypid, atttypmod))
   FROM pg_attribute LEFT JOIN domains ON type = atttypid, LATERAL (VALUES ('column'), (CASE
@@ -60,6 +66,9 @@ parts(relation, kind, columns, declaration) AS (
   UNION ALL
   SELECT oid, 'partition key', '', '' FROM listed WHERE relkind = 'p'
   UNION ALL
+  SELECT oid, 'zero-column table', '', '' FROM listed WHERE relkind IN ('r', 'p')
+    AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = listed.oid AND attnum > 0 AND NOT attisdropped)
+  UNION ALL
   SELECT oid, CASE WHEN is_member THEN 'extension table' WHEN relkind = 'f' THEN 'foreign table' ELSE 'view' END, '', ''
   FROM listed WHERE is_member = (relkind IN ('r', 'p')))
 SELECT kind, nspname::text, relname::text, columns, declaration FROM parts JOIN listed ON oid = relation
@@ -67,7 +76,13 @@ UNION ALL
 SELECT 'large object table', 'pg_catalog', 'pg_largeobject', '', '' FROM wanted
 WHERE space = '*' AND title IS NULL AND EXISTS (SELECT FROM pg_largeobject_metadata)
 UNION ALL
+SELECT 'sequence', nspname::text, relname::text, '', ''
+FROM pg_class AS s JOIN spaces ON spaces.oid = relnamespace, wanted
+WHERE relkind = 'S' AND title IS NULL AND NOT EXISTS (
+  SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = s.oid AND deptype IN ('a', 'i', 'e'))
+UNION ALL
 SELECT 'function', nspname::text, proname::text, '', ''
 FROM pg_proc AS p JOIN spaces ON spaces.oid = pronamespace, wanted
 WHERE title IS NULL AND p.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass)"""  # noqa: S608
-"""A domain is declared as its base type, as everywhere in this dialect."""
+"""A domain is declared as its base type, as everywhere in this dialect. A composite type is declared with the names of
+its fields, because its values are copied by position. A sequence is listed unless a column or an extension owns it."""

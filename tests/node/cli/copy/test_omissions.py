@@ -150,6 +150,27 @@ def test_data_outside_of_the_columns_is_named(postgresql: str, request: pytest.F
     assert read_result(shop, "files.db").left_out == {"large object table": ["pg_catalog.pg_largeobject"]}
 
 
+def test_rows_without_columns_and_unowned_sequences_are_named(postgresql: str) -> None:
+    source = create_database(
+        postgresql,
+        """CREATE TABLE bare (); INSERT INTO bare DEFAULT VALUES; CREATE SEQUENCE invoices;
+           CREATE TABLE t (a serial, b int GENERATED ALWAYS AS IDENTITY)""",
+    )
+    left_out = read_result(source, create_database(postgresql)).left_out
+    assert left_out == {"zero-column table": ["bare"], "sequence": ["invoices"], "default": ["t(a)", "t(b)"]}
+
+
+def test_a_composite_type_with_other_fields_is_named(postgresql: str) -> None:
+    tables = "CREATE TYPE same AS (a int); CREATE TABLE t (id int PRIMARY KEY, p pair, ps pair[], s same)"
+    rows = "INSERT INTO t VALUES (1, (1, 2), ARRAY[(1, 2)::pair], ROW(1))"
+    source = create_database(postgresql, f"CREATE TYPE pair AS (x int, y int); {tables}; {rows}")
+    sink = create_database(postgresql, f"CREATE TYPE pair AS (y int, x int); {tables}")
+    assert read_result(source, sink).replaced_types == {
+        "pair <x, y> as pair <y, x>": ["t.p"],
+        "pair <x, y>[] as pair <y, x>[]": ["t.ps"],
+    }
+
+
 def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
     generator = random.Random(2)
     extreme = [struct.unpack("d", generator.randbytes(8))[0] for _ in range(2000)]
