@@ -84,6 +84,9 @@ class Registry:
     def __init__(self) -> None:
         self._entries: dict[tuple[str, str], _Registration] = {}
         self._name_conflicts: list[PluginInfo] = []
+        self._sources: dict[str, type[Source]] = {}
+        self._sinks: dict[str, type[Sink]] = {}
+        """The classes that were asked for. Each job asks a dozen times."""
 
     @classmethod
     def from_entry_points(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
@@ -108,6 +111,8 @@ class Registry:
         if fault := find_fault(plugin, BASES[kind]):
             raise ValueError(f"{kind} {name}: {fault}")
         self._entries[kind, name] = _Registration(lambda: plugin, None)
+        self._sources.pop(name, None)
+        self._sinks.pop(name, None)
 
     def get(self, kind: str, name: str) -> type[Any]:
         """Return the plugin class. Raises UnknownPlugin."""
@@ -155,10 +160,14 @@ class Registry:
         return self.get_sink_traits(table) if self.find_plugin("sink", str(table.get("plugin"))) else None
 
     def get_source(self, name: str) -> type[Source]:
-        return self.get("source", name)
+        if name not in self._sources:
+            self._sources[name] = self.get("source", name)
+        return self._sources[name]
 
     def get_sink(self, name: str) -> type[Sink]:
-        return self.get("sink", name)
+        if name not in self._sinks:
+            self._sinks[name] = self.get("sink", name)
+        return self._sinks[name]
 
     def get_file_sink(self, name: str) -> type[WritesFiles]:
         """Return the class of a sink that `locate_output` has found. Raises Permanent if it writes no files here."""

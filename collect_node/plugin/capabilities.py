@@ -5,7 +5,7 @@ The node refuses a task or a request that needs a capability which the plugin la
 defines a method of a capability without inheriting the class, because that method would never be called.
 """
 
-from abc import ABC, abstractmethod
+from abc import ABCMeta, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -27,7 +27,14 @@ from collect_node.plugin.data import (
 from collect_node.plugin.errors import Permanent
 
 
-class Capability(ABC):  # noqa: B024 -- it only marks its subclasses
+class _NominalMeta(ABCMeta):
+    """Only inheritance gives a capability. So the checks, of which each job makes many, skip the registry of `abc`."""
+
+    __instancecheck__ = type.__instancecheck__
+    __subclasscheck__ = type.__subclasscheck__
+
+
+class Capability(metaclass=_NominalMeta):
     """The direct base of every capability. The first line of a docstring appears in the documentation."""
 
 

@@ -273,7 +273,7 @@ COMPONENTS_SUFFIX = " with components.py"
 
 def get_program_name(table: PluginTable) -> str | None:
     """Return the program in `[exec]` that a source or a sink runs. With Python components, it counts as another."""
-    if table.get("plugin") not in ("airbyte", "exec", "singer") or "program" not in table:
+    if "program" not in table or table.get("plugin") not in ("airbyte", "exec", "singer"):
         return None
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 
@@ -319,7 +319,8 @@ class SpecShape:
             rest = _decode_sections(text)
             source = _decode_table(rest.pop("source"))
             given = {**source}
-            if given.pop("plugin") != self._plugin or rest != self._rest:
+            del given["plugin"]
+            if source["plugin"] != self._plugin or rest != self._rest:
                 return None
             return source, self._convert(given)
         except Exception:  # noqa: BLE001 -- the full check meets the same error, and explains it

@@ -175,9 +175,9 @@ class NameBinder:
         self._first_loads: dict[str, str] = {}
         self._alerts: list[str] = []
         self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
-        self.hides = any(names.hides for names in self.transforms)
-        self.needs_sample = any(names.uses for names in self.transforms)
-        has_keys = any(rule.key for rule in spec.streams.values())
+        self.hides = bool(self.transforms) and any(names.hides for names in self.transforms)
+        self.needs_sample = bool(self.transforms) and any(names.uses for names in self.transforms)
+        has_keys = bool(spec.streams) and any(rule.key for rule in spec.streams.values())
         has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
         self.is_needed = bool(self.transforms or has_keys or has_sink_names)
         self.has_several_streams = self.is_needed and streams.has_several_streams(spec, self._source)

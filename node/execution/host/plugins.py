@@ -210,6 +210,8 @@ class JobPlugins:
         self._host = host.isolate_for(job) if self.spec.isolated else host
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
+        self.writes_to_buffer = BUFFER_SINK in [table["plugin"] for table in self.spec.sink]
+        """Whether the main mesh has assigned the task to this site."""
         self.captures_changes = (
             job.mode == "incremental" and not job.letters and host.registry.get_source(self.source).captures_changes
         )
@@ -359,11 +361,6 @@ class JobPlugins:
                 return True
         return False
 
-    @property
-    def writes_to_buffer(self) -> bool:
-        """Whether the main mesh has assigned the task to this site."""
-        return any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
-
     def drop_site_field(self, key: Sequence[str]) -> list[str]:
         """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
         return [name for name in key if name != SITE or not self.writes_to_buffer]
@@ -511,8 +508,9 @@ class JobPlugins:
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
         # The JSON forms of a source with columns can be converted by its schema. Those of documents cannot.
-        typed = self.has_typed_sinks or (self._runs_code and not source.columnar)
-        records, size = self._choose_batch_size(source, columnar=typed and source.columnar and not self._runs_code)
+        runs_code = self._runs_code
+        typed = self.has_typed_sinks or (runs_code and not source.columnar)
+        records, size = self._choose_batch_size(source, columnar=typed and source.columnar and not runs_code)
         request = self.build_request()
         if request.schema.fields and self.spec.transform:
             steps = [bind_transform(self._host.registry, table) for table in self.spec.transform]
@@ -544,7 +542,7 @@ class JobPlugins:
     def _runs_code(self) -> bool:
         """Whether a transform is not `typed`, and so needs exact values."""
         tables = list_all_transforms(self.spec)
-        return not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
+        return bool(tables) and not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         field = f"{self.stream_name}.{field}" if self.stream_name else field

@@ -32,6 +32,7 @@ from node.execution.jobs.job import build_failure_fields
 from node.execution.pipeline.empty_input import replaces_rows
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
+from plugins.capabilities import require_capability
 
 _EMPTY_BATCH = Batch("", [], None, None)
 
@@ -82,6 +83,7 @@ class BundleRun:
         self._run_summary = plugins.build_summary(0, ("0",), 0)
         self._committed = _EMPTY_BATCH
         self._turn_started = self._host.monotonic()
+        self._is_verifiable = issubclass(self._sink_class, Verifiable)
         self._replaces_rows = replaces_rows(plugins, 0) and plugins.get_sink_traits(0).has(Verifiable)
         self._done = defaultdict[tuple[int, int], list[JobKey]](list)
         self._left: list[JobKey] = []
@@ -153,8 +155,8 @@ class BundleRun:
         sink = self._sink_class()
         await sink.initialize(self._sink_setup)
         try:
-            if isinstance(sink, Verifiable):
-                await verify_sink(self.plugins, 0, sink, task=task)
+            if self._is_verifiable:
+                await verify_sink(self.plugins, 0, require_capability(sink, Verifiable), task=task)
             if (await sink.open(replace(self._sink_context, task=task, stream=stream))).position is not None:
                 return False
             batch = await self._read_source(task, options)

@@ -110,10 +110,6 @@ class Pipeline:
         """Whether the sinks have published the run together with their last commit."""
         return self._sinks.published
 
-    @property
-    def _is_resumed(self) -> bool:
-        return any(position is not None for position in self._sinks.positions)
-
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
         stuck: list[Position] | None = None
@@ -168,7 +164,7 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
-        self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._is_resumed)
+        self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
         for filtered in self._filtered_rows:
             await filtered.open()
         if self._plugins.captures_changes:  # other runs have a plan, which does that
@@ -215,7 +211,7 @@ class Pipeline:
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
         if not self._plugins.spec.transform:
             context = replace(context, accepts_encoding=self._sinks.accepted_encoding)
-        if self._is_resumed:
+        if self._sinks.has_position:
             context = replace(context, interrupted=True)
         if context.changes.mirrors and not self._plugins.job.letters:
             self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)

@@ -217,6 +217,11 @@ class ShardSinks:
             self.published = True
 
     @property
+    def has_position(self) -> bool:
+        """Whether any sink has committed rows of this shard, so that the job resumes."""
+        return any(sink.position is not None for sink in self._sinks)
+
+    @property
     def positions(self) -> list[Position]:
         return [sink.position for sink in self._sinks]
 
@@ -269,9 +274,10 @@ class ShardSinks:
     @property
     def accepts_structs(self) -> bool:
         """All sinks take structs in place of dicts."""
-        if any(sink.versions for sink in self._sinks):
-            return False
-        return all(isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs for sink in self._sinks)
+        return all(
+            isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs and not sink.versions
+            for sink in self._sinks
+        )
 
     @property
     def accepted_encoding(self) -> str:
@@ -352,4 +358,6 @@ class ShardSinks:
 
 def is_same_position(first: Any, second: Any) -> bool:
     """Check whether two positions are the same JSON value. A tuple equals a list."""
+    if first is None or second is None:
+        return first is second
     return bool(first == second) or msgspec.to_builtins(first) == msgspec.to_builtins(second)

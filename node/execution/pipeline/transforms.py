@@ -22,7 +22,8 @@ def check_batch_type(batch: object) -> None:
     """Raise Permanent unless a source or a transform has produced a batch of dicts. Looks at the first record only."""
     if not isinstance(batch, Batch):
         raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
-    record = {} if isinstance(batch.records, Columns | EncodedRows) else next(iter(batch.records), {})
+    is_opaque = type(batch.records) is not list and isinstance(batch.records, Columns | EncodedRows)
+    record = {} if is_opaque else next(iter(batch.records), {})
     if not isinstance(record, dict | msgspec.Struct):
         raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
 
