@@ -6,7 +6,7 @@ become visible with each commit. An upsert that must replace the stored rows wai
 
 import contextlib
 import functools
-from collections.abc import Container, Generator, Iterable, Mapping, Sequence
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -43,7 +43,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
-from plugins.sqlalchemy.state import Chunk, TargetState, TargetStore, Task
+from plugins.sqlalchemy.state import Chunk, CommitFirst, TargetState, TargetStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
 from plugins.tables.sites import SITE_TYPES, build_lost_rows_error
 
@@ -342,15 +342,17 @@ class Writer:
             if self._context.site:
                 table.admit_site(self._shard.task)
             fields = list[Field]()
+            check: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
             key = next((write.key for write in own if write.key), ())
             if swap := next((write for write in own if write.step.action == "swap"), None):
                 self._require_ownership(table, self._shard.task)
                 staged = self._get_load(state.get_task(self._shard.task), name, swap.step.load)
                 fields = staged.columns
                 key = staged.key
-                self._warn_of_lost_values(table, self._shard.task, staged, starts_over=True)
-            fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
-            table.prepare_columns(fields, key, starts_over=swap is not None)
+                check = self._report_lost_values(table, self._shard.task, staged, starts_over=True)
+            with check:
+                fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
+                table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
             had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
             if is_change and had_rows and not table.count_rows(1):
@@ -379,6 +381,23 @@ class Writer:
         chunks = self._store.read_chunks(change.rows)
         is_written = all(key <= {field.name.lower() for field in chunk.fields} for chunk in chunks)
         return [*table.stored.key] if is_written else []
+
+    @contextlib.contextmanager
+    def _report_lost_values(
+        self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
+    ) -> Iterator[None]:
+        """Warn after `prepare_columns`, if the table is ready or is about to be dropped.
+
+        DDL runs on another connection, and would wait for ever if this transaction had read the table before.
+        """
+        was_creating = bool(table.own.step)
+        try:
+            yield
+        except CommitFirst:
+            if table.own.step and not was_creating:
+                self._warn_of_lost_values(table, task, change, starts_over=starts_over)
+            raise
+        self._warn_of_lost_values(table, task, change, starts_over=starts_over)
 
     def _warn_of_lost_values(
         self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
@@ -439,8 +458,10 @@ class Writer:
                 change.replaces = False
             if change.replaces:
                 self._require_ownership(table, run.task)
-                self._warn_of_lost_values(table, run.task, change, starts_over=change.starts_over)
-            table.prepare_columns(change.columns, change.key, starts_over=change.replaces and change.starts_over)
+                with self._report_lost_values(table, run.task, change, starts_over=change.starts_over):
+                    table.prepare_columns(change.columns, change.key, starts_over=change.starts_over)
+            else:
+                table.prepare_columns(change.columns, change.key)
         state.tasks[run.task] = task
         for table, change in tables:
             if change.replaces:

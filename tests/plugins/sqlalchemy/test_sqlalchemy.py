@@ -209,6 +209,14 @@ async def test_columns_are_added_and_widened(db: Database, crash: str, monkeypat
     assert db.execute('SELECT * FROM "_collect_chunks"') == []
 
 
+async def test_a_column_is_added_beside_the_values_of_the_user(db: Database) -> None:
+    db.execute("CREATE TABLE t (id BIGINT NOT NULL PRIMARY KEY, note VARCHAR(9))")
+    await db.load([{"id": 1}], replaces=True)
+    db.execute("UPDATE t SET note = 'mine'")
+    assert await db.load([{"id": 1, "n": 2}], replaces=True) == []
+    assert db.read_table() == [{"id": 1, "note": "mine", "n": 2}]
+
+
 async def test_a_unique_index_applies_and_is_not_dropped(db: Database) -> None:
     await db.load([{"id": 1, "n": 1}])
     db.execute("CREATE UNIQUE INDEX own ON t (id)")
