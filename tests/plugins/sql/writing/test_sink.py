@@ -211,7 +211,7 @@ async def test_an_infinite_number_does_not_become_null(postgres: ScratchDatabase
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"table": "a\nb"}, "table: is not a valid"),
+        ({"table": "a\nb"}, r"table: 'a\nb' is not a valid"),
         ({"table": "t", "types": {"a": "int"}}, "types: has no type 'int'"),
         *(
             ({"table": "t", "types": {"a": kind}}, "types: has no type")
