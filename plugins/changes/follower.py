@@ -300,6 +300,10 @@ class LogFollower:
                 record.update({name: row.get(name) for name in record.pop(UNCHANGED)})
         gone = {id(record) for record in partial if UNCHANGED in record and self._task.mirrors}
         batch.records = [record for record in batch.records if id(record) not in gone]
+        if not step.load and (state := self._position.tables.get(table)) and state.count:
+            # The deletes of these rows follow, and are counted although they find nothing to delete.
+            inserts = sum(record[CHANGE] == "insert" for record in partial if id(record) in gone)
+            state.count = replace(state.count, added=state.count.added + inserts)
         if load := self._loads.by_table.get(table):
             load.horizon = None
 
