@@ -57,7 +57,16 @@ from collect_node.plugin.data import (
     SinkHistory,
     Stream,
 )
-from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
+from collect_node.plugin.errors import (
+    CollectError,
+    Permanent,
+    PositionMoved,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    TableError,
+    blame_table,
+)
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.journal import Journal, TableChange
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
@@ -76,4 +85,5 @@ __all__ = [  # noqa: RUF022 -- by subject
     "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "SinkContent", "Erasure",
     "Journal", "TableChange",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
+    "TableError", "blame_table",
 ]  # fmt: skip

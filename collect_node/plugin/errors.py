@@ -1,6 +1,7 @@
 """The errors that plugins raise. Any other exception is shown to the user as a fault of the plugin."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 from collect_node.plugin.data import Position, Record
 
@@ -51,6 +52,45 @@ class Permanent(CollectError):
     """A failure that a person must fix; the `remedy` should say how. The shard fails and is not retried."""
 
     code = "permanent"
+
+
+class TableError(Permanent):
+    """A fault of one table. In a change stream that table stops and is loaded again later, while the others continue.
+
+    Sources, transforms and sinks may raise it from any method. Whatever was not committed is then read again without
+    the table. The message should name the column, the cause and the remedy. Anywhere else it is a `Permanent`.
+
+    Args:
+        table: The name of the table in the source, as in `Batch.stream`.
+        message: What has failed.
+        code: A short, stable word to filter errors by.
+        remedy: What the user can do about it. If that is a full refresh, a table that has a copy waits for it.
+
+    """
+
+    code = "table"
+
+    def __init__(self, table: str, message: str, *, code: str | None = None, remedy: str = "") -> None:
+        super().__init__(message, code=code, remedy=remedy)
+        self.table = table
+
+
+SHARED_CODES = frozenset({
+    "credentials", "disk-full", "ledger", "lock-lost", "malformed", "network", "plugin", "quota", "secret", "server",
+    "sink-format", "source-changed", "ssh", "superseded", "tenant", "timeout", "tls", "unusable",
+})  # fmt: skip
+"""The codes of errors that concern a connection or the whole task, whichever table was being read or written."""
+
+
+@contextlib.contextmanager
+def blame_table(table: str) -> Iterator[None]:
+    """Turn a `Permanent` of the block into a `TableError`, unless it has one of the `SHARED_CODES` or `table` is ""."""
+    try:
+        yield
+    except Permanent as error:
+        if not table or isinstance(error, TableError) or error.code in SHARED_CODES:
+            raise
+        raise TableError(table, error.message, code=error.code, remedy=error.remedy) from error
 
 
 class RecordError(CollectError):
