@@ -358,8 +358,7 @@ async def test_a_copy_does_not_replace_its_own_tables(task: Replication) -> None
 async def test_a_running_task_gets_the_new_password(tmp_path: Path) -> None:
     """The source and the sink each open further connections while they run."""
 
-    async def set_password(task: Replication, password: str) -> None:
-        task.source.run(f"ALTER ROLE locked PASSWORD '{password}'")
+    async def store_password(task: Replication, password: str) -> None:
         for name, base in (("source", task.source), ("sink", task.sink)):
             await task.client.add_connection(name, base.url.replace("postgres@", f"locked:{password}@"))
 
@@ -367,16 +366,23 @@ async def test_a_running_task_gets_the_new_password(tmp_path: Path) -> None:
         assert (found := await task.client.get_task("follow")).state != "failed", found.reason
         return not task.list_differences()
 
+    async def is_refused(task: Replication) -> bool:
+        found = await task.client.get_task("follow")
+        return "password authentication failed" in repr(found)
+
     with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), "-c", "wal_level=logical") as server:
         async with start_replication(server, tmp_path) as task:
-            await task.change_source("CREATE ROLE locked LOGIN SUPERUSER; CREATE TABLE t (id int PRIMARY KEY)")
-            await set_password(task, "first-one")
+            await task.change_source("CREATE ROLE locked LOGIN SUPERUSER PASSWORD 'first-one'")
+            await task.change_source("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (-1)")
+            await store_password(task, "first-one")
             source = {"plugin": "postgresql-changes", "connection": "source", "idle_timeout": "never"}
             sink = {"connection": "sink", "table": "{stream}", "on_delete": "delete"}
             await task.client.submit({**task.build_spec(), "source": source, "sink": sink})
             await wait_until(lambda: is_equal(task), "the first load")
             for number, base in enumerate((task.sink, task.source)):
-                await set_password(task, f"password-{number}")
+                task.source.run(f"ALTER ROLE locked PASSWORD 'password-{number}'")
+                if base is task.sink:
+                    await store_password(task, f"password-{number}")
                 base.run(
                     "SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE usename = 'locked' "
                     "AND datname = current_database() AND backend_type = 'client backend'"
@@ -384,6 +390,9 @@ async def test_a_running_task_gets_the_new_password(tmp_path: Path) -> None:
                 await task.change_source(
                     f"CREATE TABLE t{number} (id int PRIMARY KEY); INSERT INTO t VALUES ({number})"
                 )
+                if base is task.source:  # this time the operator is late
+                    await wait_until(lambda: is_refused(task), "the refusal")
+                    await store_password(task, f"password-{number}")
                 await wait_until(lambda: is_equal(task), "the changes")
 
 

@@ -397,6 +397,9 @@ class JobRun:
         fields = build_failure_fields(error, step, self.plugins, self._host)
         if self._pipeline is not None and fields["code"] == "dead-letters":
             self._pipeline.progress.keep_uncommitted_letters()
+        if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.captures_changes:
+            # A password is changed in the database first, and in the connection a moment later.
+            fields["retryable"] |= self._pipeline.progress.has_read_records or self.job.attempt > 1
         return fields
 
     async def _close_plugins(self) -> None:
