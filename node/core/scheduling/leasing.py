@@ -13,7 +13,7 @@ from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.past import build_initial_past
-from node.core.scheduling.queue import BacklogItem, BulkGroup
+from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.shards import LEASED_STATES, LiveShard
@@ -40,6 +40,10 @@ MAX_JOBS_PER_PASS = 500
 """Jobs leased in one call of `assign_jobs`, for the same reason: about 5 ms."""
 SPEC_READ_COST = 25
 """Reading the specs of a bulk group costs as much as this many leases, even if no node can take it."""
+MAX_UNPLACEABLE_RETRIES = 50
+"""Tasks that no node is eligible for, tried in one call of `retry_parked_items`. They may wait for days, and each
+attempt decodes the options of their plugins.
+"""
 STARVED_AFTER = 10.0
 """Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
 LOST_AFTER = 5.0
@@ -62,6 +66,8 @@ class Leasing:
         self._loads: Counter[NodeId] | None = None
         self._still_parking = False
         """The last `assign_jobs` parked items, and ran out of turns."""
+        self._found_place = False
+        """An unplaceable task has found a node since the last retry, so the others may find one too."""
         self._waiting_since: dict[str, float] = {}
         """Tenant -> since when it has had work waiting without getting a lease."""
         self._slot_leases = slot_leases
@@ -246,14 +252,18 @@ class Leasing:
         return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
 
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
-        if shard.plan.pinned and (planner := NodeId(shard.plan.affinity or "")) in self.list_eligible_nodes(task.needs):
+        eligible = self.list_eligible_nodes(task.needs)
+        if task.is_unplaceable and eligible:
+            self._found_place = True
+        task.is_unplaceable = not eligible
+        if shard.plan.pinned and (planner := NodeId(shard.plan.affinity or "")) in eligible:
             credit = self._get_credit(planner)
             free = credit.short if task.is_short else credit.long
             return planner if free > 0 else None
         speeds = task.get_node_speeds(shard)
         if task.is_short:
-            return self._pick_short_job_node(self.list_eligible_nodes(task.needs), speeds)
-        nodes = [node for node in self.list_eligible_nodes(task.needs) if self._get_credit(node).long > 0]
+            return self._pick_short_job_node(eligible, speeds)
+        nodes = [node for node in eligible if self._get_credit(node).long > 0]
         if not nodes:
             return None
         if task.run is not None and shard is task.run.step:
@@ -294,7 +304,8 @@ class Leasing:
     def retry_parked_items(self) -> None:
         """Try the parked items again, once the last pass is complete. Otherwise later work never gets a turn."""
         if not (self._still_parking and self.scheduler.backlog.has_waiting):
-            self.scheduler.backlog.unpark_all_items()
+            self.scheduler.backlog.unpark_items(UNLIMITED if self._found_place else MAX_UNPLACEABLE_RETRIES)
+            self._found_place = False
 
     def serve_starved_tenants(self) -> None:
         """Lease one job here to each tenant that has none here and has waited for long, even without credit.
@@ -356,7 +367,7 @@ class Leasing:
             if isinstance(item, LiveTask) and (retry_at := item.next_retry_time(self.scheduler.now)) is not None:
                 self.scheduler.schedule_wakeup(item, retry_at)
         elif not assigned:
-            self.scheduler.backlog.park_item(item)
+            self.scheduler.backlog.park_item(item, is_unplaceable=isinstance(item, LiveTask) and item.is_unplaceable)
         return assigned
 
     def _assign_bulk_group(self, group: BulkGroup) -> int:

@@ -101,7 +101,7 @@ class _Lane:
 
 
 class Backlog:
-    """Items with work that can be leased. Items that no node can take now are parked until `unpark_all_items`.
+    """Items with work that can be leased. Items that no node can take now are parked until `unpark_items`.
 
     `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
     """
@@ -111,6 +111,8 @@ class Backlog:
         self.limits: Mapping[str, int] = {}
         self._lanes = _Lane(), _Lane()
         self._parked: list[BacklogItem] = []
+        self._unplaceable: list[BacklogItem] = []
+        """Parked items that no node is eligible for, with or without credit. The longest wait comes first."""
         self._positions: dict[int, tuple[int, bool]] = {}
         """id of a queued item -> its level and kind when it was pushed"""
         self._served: dict[str, set[BacklogItem]] = {}
@@ -123,7 +125,7 @@ class Backlog:
 
     @property
     def parked_count(self) -> int:
-        return len(self._parked)
+        return len(self._parked) + len(self._unplaceable)
 
     def is_tenant_waiting(self, tenant: str) -> bool:
         """Check whether the tenant has items that are queued and not parked."""
@@ -193,7 +195,7 @@ class Backlog:
         if id(item) in self._positions:
             self._remove_from_lane(item)
         elif item.queued:
-            self._parked.remove(item)
+            (self._parked if item in self._parked else self._unplaceable).remove(item)
         item.queued = False
 
     def charge_tenant(self, item: BacklogItem, units: int) -> None:
@@ -202,18 +204,20 @@ class Backlog:
         self._lanes[self._positions[id(item)][1]].advance_clock(tenant, units / self.weights.get(tenant, 1.0))
         self.track_leases(item)
 
-    def park_item(self, item: BacklogItem) -> None:
-        """Move the item from the head of its queue aside until `unpark_all_items`: no node can take it now."""
+    def park_item(self, item: BacklogItem, *, is_unplaceable: bool = False) -> None:
+        """Move the item from the head of its queue aside until `unpark_items`: no node can take it now."""
         self._remove_from_lane(item)
-        self._parked.append(item)
+        (self._unplaceable if is_unplaceable else self._parked).append(item)
 
     def _remove_from_lane(self, item: BacklogItem) -> None:
         level, short = self._positions.pop(id(item))
         self._lanes[short].remove(item, level)
 
-    def unpark_all_items(self) -> None:
-        parked = self._parked
+    def unpark_items(self, max_unplaceable: int = UNLIMITED) -> None:
+        """Queue the parked items again. Of the unplaceable ones, take only so many."""
+        parked = self._parked + self._unplaceable[:max_unplaceable]
         self._parked = []
+        del self._unplaceable[:max_unplaceable]
         for item in parked:
             item.queued = False
             self.push(item)

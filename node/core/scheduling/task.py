@@ -65,6 +65,8 @@ class LiveTask:
     desired: DesiredState
     run: LiveRun | None = None
     queued: bool = False
+    is_unplaceable: bool = False
+    """No node was eligible at the last attempt to lease a job."""
     due_times: list[int] = field(default_factory=list)
     """Scheduled instants (ms) whose runs wait for their turn."""
     ended_runs: set[str] = field(default_factory=set)

@@ -137,9 +137,23 @@ def test_a_parked_item_returns_to_the_queue() -> None:
     backlog.park_item(first)
     backlog.push(first)
     assert drain_backlog(backlog) == [second]
-    backlog.unpark_all_items()
-    backlog.unpark_all_items()
+    backlog.unpark_items()
+    backlog.unpark_items()
     assert drain_backlog(backlog) == [first]
+
+
+def test_unplaceable_items_return_in_turns_and_others_at_once() -> None:
+    backlog = Backlog()
+    *unplaceable, removed, other = items = [FakeWorkItem("t") for _ in range(5)]
+    for item in items:
+        backlog.push(item)
+        backlog.park_item(item, is_unplaceable=item is not other)
+    backlog.remove(removed)
+    backlog.unpark_items(max_unplaceable=2)
+    assert drain_backlog(backlog) == [other, *unplaceable[:2]]
+    assert backlog.parked_count == 1
+    backlog.unpark_items()
+    assert drain_backlog(backlog) == unplaceable[2:]
 
 
 def test_a_removed_item_leaves_every_part_of_the_queue() -> None:
@@ -152,7 +166,7 @@ def test_a_removed_item_leaves_every_part_of_the_queue() -> None:
     backlog.remove(parked)
     backlog.remove(queued)
     backlog.remove(queued)
-    backlog.unpark_all_items()
+    backlog.unpark_items()
     assert backlog.peek_next_item() is None
     assert (queued.queued, parked.queued) == (False, False)
 
