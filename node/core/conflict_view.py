@@ -4,8 +4,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.spec import PluginTable
 from collect_node.schema.tasks import LostEdit
-from node.spec.masks import has_unknown_masks
+from node.spec.masks import has_unknown_masks, may_copy_values
 from node.spec.problems import redact_value
 from state.merge import DesiredState
 
@@ -30,8 +31,11 @@ def explain_superseded_task(task_id: str, winner: str) -> str:
     )
 
 
-def list_conflict_warnings(task_id: str, desired: DesiredState, lost_edits: list[LostEdit]) -> list[str]:
-    warnings = [*map(_describe_lost_edit, lost_edits)]
+def list_conflict_warnings(
+    task_id: str, desired: DesiredState, lost_edits: list[LostEdit], transforms: list[PluginTable]
+) -> list[str]:
+    """List what the user must know about conflicts. `transforms`: all that the task has after the merge."""
+    warnings = [_describe_lost_edit(edit, transforms) for edit in lost_edits]
     if desired.superseded_by:
         return [*warnings, explain_superseded_task(task_id, desired.superseded_by)]
     for duplicate in sorted(desired.duplicates):
@@ -42,17 +46,19 @@ def list_conflict_warnings(task_id: str, desired: DesiredState, lost_edits: list
     return warnings
 
 
-def _describe_lost_edit(edit: LostEdit) -> str:
+def _describe_lost_edit(edit: LostEdit, transforms: list[PluginTable]) -> str:
     value = msgspec.json.encode(edit.value).decode()[:MAX_VALUE_LENGTH]
     change = f"removed {edit.part}" if edit.value is None else f"set {edit.part} = {value}"
-    outcome = f"lost against a concurrent edit, because {edit.reason}{_describe_kept_masks(edit)}"
+    outcome = f"lost against a concurrent edit, because {edit.reason}{_describe_kept_masks(edit, transforms)}"
     return f"the edit of {edit.at} that {change} {outcome}; {DISMISS}"
 
 
-def _describe_kept_masks(edit: LostEdit) -> str:
+def _describe_kept_masks(edit: LostEdit, transforms: list[PluginTable]) -> str:
     if not edit.part.endswith("transform"):
         return ""
     kept = "; its masks and dropped fields still apply"
+    if may_copy_values(transforms, edit.value or []):
+        kept += " (after a function of the other edit: check that it does not copy their values)"
     if has_unknown_masks(edit.value or []):
         return f"{kept}, but its compute, set and where do not: add them again if they hide values"
     return kept

@@ -44,6 +44,7 @@ from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
+from node.spec.streams import list_all_transforms
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
@@ -412,7 +413,8 @@ class TaskReader:
         warnings = [self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits]
         if self.facts is NO_FACTS:
             return warnings
-        warnings += list_conflict_warnings(str(self.id), self.desired, self._list_lost_edits())
+        transforms = list_all_transforms(self.effective.current) if self.effective.lost else []
+        warnings += list_conflict_warnings(str(self.id), self.desired, self._list_lost_edits(), transforms)
         if run and run.state in GOOD_STATES and len(collect_fingerprints(self.facts.runs.get(run.id, NO_RUN))) > 1:
             warnings.append(
                 f"both sides of a network partition ran {run.id}, with different definitions of the task, so its "

@@ -93,6 +93,12 @@ def has_unknown_masks(transforms: list[PluginTable]) -> bool:
     return any(step.get("plugin") == "fields" and step.keys() & {"compute", "set", "where"} for step in transforms)
 
 
+def may_copy_values(merged: list[PluginTable], loser: list[PluginTable]) -> bool:
+    """Check whether code that the loser did not know sees the fields that it hides. A replica cannot read that code."""
+    hides = any(step.keys() & {"mask", "drop", "keep", "masks"} for step in loser)
+    return hides and any(step["plugin"] not in ("fields", "schema") and step not in loser for step in merged)
+
+
 def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
     """Return the winner's value of a part, narrowed so that it leaves out the tables and columns of both edits."""
     if part[0] == "streams" and part[-1] == "skip":

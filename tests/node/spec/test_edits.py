@@ -121,6 +121,15 @@ def test_excluded_tables_stay_out_if_the_whole_source_loses(winner: dict[str, An
     assert task.spec["streams"] == {"staff": {"skip": True}}
 
 
+def test_a_function_that_sees_the_masked_fields_of_the_loser_is_reported() -> None:
+    masked = edit(generation=1, transform=[fields(mask={"card": "redact"})])
+    function = {"plugin": "python", "function": "shop:enrich"}
+    task = show_merged_task(masked, edit(generation=1, transform=[function]))
+    assert task.spec["transform"] == [function, fields(mask={"card": "redact"})]
+    assert "does not copy their values" in task.warnings[0]
+    assert "copy" not in show_merged_task(masked, edit(generation=1, transform=[fields(drop=["x"])])).warnings[0]
+
+
 def test_a_lost_expression_is_reported_as_a_possible_mask() -> None:
     hashed = edit(generation=1, transform=[fields(compute={"email": "md5(email)"})])
     task = show_merged_task(hashed, edit(generation=1, transform=[fields(drop=["card"])]))
