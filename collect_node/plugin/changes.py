@@ -171,6 +171,9 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         ranges: What the load has yet to read. None: it has not begun to read.
         status: "stopped" if the table cannot be followed, and "dropped" if the source no longer has it.
         reason: Why it has this status, or why it is being loaded.
+        code: That of the error that has stopped it; "" if the catalogue shows the problem. The code and the reason stay
+            while a new load tries whether the cause is gone.
+        waits: It stays stopped until the user asks for a new load, or its definition or its rules change.
         records: The rows and changes that were read since its last load began.
         count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
 
@@ -185,8 +188,19 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     ranges: list[Any] | None = None
     status: Literal["", "stopped", "dropped"] = ""
     reason: str = ""
+    code: str = ""
+    waits: bool = False
     records: int = 0
     count: RowCount | None = None
+
+    @property
+    def shown_status(self) -> str:
+        """The `status`, in which a table counts as stopped until a new load has succeeded."""
+        return "stopped" if self.code else self.status
+
+    @property
+    def shown_reason(self) -> str:
+        return f"{self.reason} (a new load is running)" if self.code and self.load else self.reason
 
 
 class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -75,10 +75,11 @@ class TableError(Permanent):
         self.table = table
 
 
-SHARED_CODES = frozenset({
-    "credentials", "disk-full", "ledger", "lock-lost", "malformed", "network", "plugin", "quota", "secret", "server",
-    "sink-format", "source-changed", "ssh", "superseded", "tenant", "timeout", "tls", "unusable",
-})  # fmt: skip
+CONNECTION_CODES = frozenset({"credentials", "network", "secret", "ssh", "tls"})
+SHARED_CODES = CONNECTION_CODES | {
+    "disk-full", "ledger", "lock-lost", "malformed", "plugin", "quota", "server", "sink-format", "source-changed",
+    "superseded", "tenant", "timeout", "unusable",
+}  # fmt: skip
 """The codes of errors that concern a connection or the whole task, whichever table was being read or written."""
 
 
@@ -91,6 +92,22 @@ def blame_table(table: str) -> Iterator[None]:
         if not table or isinstance(error, TableError) or error.code in SHARED_CODES:
             raise
         raise TableError(table, error.message, code=error.code, remedy=error.remedy) from error
+
+
+class DestinationNames:
+    """For a sink that writes several tables in one commit: remembers the stream that fills each of its tables."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, str] = {}
+
+    def add_table(self, name: str, stream: str) -> None:
+        """Note that the sink's table `name` gets a batch of a stream. A table of several streams blames none."""
+        if self._streams.setdefault(name, stream) != stream:
+            self._streams[name] = ""
+
+    def blame(self, name: str) -> contextlib.AbstractContextManager[None]:
+        """Return `blame_table` for the stream of the sink's table `name`."""
+        return blame_table(self._streams.get(name, ""))
 
 
 class RecordError(CollectError):

@@ -134,11 +134,15 @@ class StreamStatus(msgspec.Struct, kw_only=True):
 
 
 class ChangeTable(msgspec.Struct):
-    """A table whose copy does not follow the log. `state` is "loading", "stopped" or "dropped"."""
+    """A table whose copy does not follow the log. `state` is "loading", "stopped" or "dropped".
+
+    `reason`: the cause, and for a stopped table the remedy. `code`: that of the error, if one has stopped the table.
+    """
 
     name: str
     state: str
     reason: str | None = None
+    code: str | None = None
 
 
 class ChangeStatus(msgspec.Struct, kw_only=True):

@@ -26,6 +26,7 @@ from collect_node.plugin import (
     Retryable,
     Sink,
     SinkTraits,
+    TableError,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
 from node.calls import Ask, Call, R
@@ -144,6 +145,8 @@ class _SinkProxy:
             raise PositionMoved(decode_builtins(reply.value))
         if (failure := reply.failure) is not None and failure.retryable:
             raise Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
+        if failure is not None and failure.table:
+            raise TableError(failure.table, failure.error, code=failure.code)
         if failure is not None:
             raise Permanent(failure.error, code=failure.code)
         if method == "write" and self.refuses_at_commit:

@@ -76,13 +76,14 @@ class RefusedRecord(msgspec.Struct, array_like=True):
 
 
 class SinkFailure(msgspec.Struct):
-    """The fields are those of `JobReport`."""
+    """The fields are those of `JobReport`. `table`: that of a `TableError`."""
 
     error: str
     code: str
     retryable: bool
     after: float | None = None
     give_up_after: float | None = None
+    table: str = ""
 
 
 class SinkReply(msgspec.Struct):

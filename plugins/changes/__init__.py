@@ -4,6 +4,7 @@
     source     the base class of its source
     follower   turns the log into batches and checkpoints
     loads      loads tables while the others keep streaming
+    stops      stops a table that has a fault, and decides when it is tried again
 
 `collect_node.plugin.changes` describes the batches that result.
 

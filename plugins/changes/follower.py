@@ -19,7 +19,19 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Columns, Field, Permanent, Record, Rejected, Schema, Type
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    Columns,
+    Field,
+    Permanent,
+    Record,
+    Rejected,
+    Schema,
+    TableError,
+    Type,
+    blame_table,
+)
 from collect_node.plugin.changes import (
     CHANGE,
     CHANGED_AT,
@@ -35,6 +47,7 @@ from collect_node.plugin.changes import (
 from collect_node.plugin.types import INT64, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import CatalogChange, Change, Commit, Event, LogSource, Reload, TableInfo, TablePage, Truncate
+from plugins.changes.stops import TableStops
 from plugins.messages import to_idle_seconds
 from plugins.option_decoding import find_nearest_name
 
@@ -76,8 +89,7 @@ class LogFollower:
         self._catalog: dict[str, TableInfo] = {}
         self._listed: set[str] = set()
         """The tables of the catalogue, including the skipped ones."""
-        self._unreadable: dict[str, tuple[Any, str]] = {}
-        """Table -> its version, and the error of its load."""
+        self._stops = source.stops or TableStops(retries=False, refresh_command=source.context.refresh_command)
         self._dropped: dict[str, Any] = {}
         """A table that has left the catalogue -> the position up to which the log may still have its changes."""
         self._seen = Counter[str]()
@@ -131,6 +143,7 @@ class LogFollower:
                 await self._stop_edited_tables(finished)
                 if finished and self._swap_tables(await self._loads.list_finished_tables(self._position.log), finished):
                     yield True
+                    self._stops.record_swaps()
                     await self._count_new_copies(is_loaded=True)
                 if is_idle:
                     return
@@ -147,6 +160,7 @@ class LogFollower:
             known.warnings = []
         self._position = await source.open_log(self._context, known)
         self._is_first = self._position is not known
+        self._stops.watch_tables(self._position.tables)
         # A queue may have records from after the position. Starting at the time in microseconds skips their numbers.
         self._parts = now = int(source.context.clock() * 1e6)
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
@@ -309,7 +323,8 @@ class LogFollower:
 
     async def _fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
         try:
-            return await self._source.fetch_rows(table, keys)
+            with blame_table(table):
+                return await self._source.fetch_rows(table, keys)
         except Permanent as error:
             if error.code != "source-missing":
                 raise
@@ -345,14 +360,15 @@ class LogFollower:
         self._track_lag()
         self._poll_at = time.monotonic() + max(POLL_SECONDS, (time.monotonic() - began) / POLL_SHARE)
         for name, error in self._loads.failures.items():
-            self._unreadable[name] = (tables[name].version, str(error))
+            if name in self._catalog and (self._catalog[name].version == tables[name].version or not tables[name].load):
+                self._stops.add_fault(TableError(name, str(error), code=error.code))
         self._loads.failures = {}
         for name in tables.keys() - self._catalog.keys():
             if not self._selects_table(name):
                 self._loads.cancel_load(name)
                 self._dropped.pop(name, None)
                 del tables[name]
-            elif tables[name].live and not tables[name].load:
+            elif tables[name].live and not (tables[name].load or self._stops.get_fault(name)):
                 self._dropped.setdefault(name, self._latest_end)
             elif tables[name].status != "dropped":
                 await self._stop_table(name, "dropped", _DROPPED_EARLY)
@@ -386,9 +402,14 @@ class LogFollower:
         rules = self._task.get_rules(name)
         is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
-        version, error = self._unreadable.get(name, (None, ""))
         is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest
-        problem = info.problem or (error if version == info.version else "")
+        problem = info.problem
+        if not problem and await self._keep_stopped(name, state, info, is_requested=is_requested):
+            state.version = info.version
+            if is_new:
+                state.digest = rules.digest
+                state.refreshes = self._is_first and self._task.starts_over
+            return
         if state.status and not (problem or is_requested):
             problem = await self._explain_added_rows(name)
         if problem:
@@ -400,6 +421,7 @@ class LogFollower:
             state.refreshes = self._is_first and self._task.starts_over if is_new else state.refreshes
             await self._begin_load(reload, load)
         elif state.load and name not in self._loads.by_table:
+            self._stops.record_load(name)
             self._loads.add_load(name, state, keyless=info.keyless)
         elif state.version not in (None, info.version):
             self._urgent = True
@@ -409,6 +431,18 @@ class LogFollower:
         if not problem:
             state.digest = rules.digest
             state.refreshed = max(state.refreshed, rules.refreshed)
+
+    async def _keep_stopped(self, name: str, state: TableState, info: TableInfo, *, is_requested: bool) -> bool:
+        """Stop a table that has a fault. Returns False if it has none, or if a new load should be tried."""
+        is_redefined = bool(state.status) and state.version != info.version
+        if (fault := self._stops.get_fault(name)) is None:
+            return state.waits and not (is_requested or is_redefined)
+        if is_redefined and self._committed_at:  # otherwise the load of this very definition may have failed
+            return False
+        await self._stop_table(name, "stopped", fault.reason, fault.code)
+        state.waits = fault.waits
+        # Another failure would make the running loads of tables without a key begin again.
+        return not fault.is_retry_due or any(load.keyless for load in self._loads.by_table.values())
 
     async def _announce_columns(self, name: str) -> None:
         """Give the mirror the new columns of a table, although none of its rows may change."""
@@ -445,34 +479,38 @@ class LogFollower:
         state.load = load
         state.ranges = None
         state.status = ""
-        state.reason = reload.reason
+        state.reason = state.reason if state.code else reload.reason
+        state.waits = False
         state.refreshes = state.refreshes or reload.refreshes
         state.records = 0
         self._loads.add_load(name, state, keyless=info.keyless)
-        self._unreadable.pop(name, None)
+        self._stops.record_load(name)
         if self._task.mirrors or has_rows:
             self._add_action(name, "begin", load)
-        if reload.reason:
+        if reload.reason and not state.code:
             context.report_schema_change(f"table {name} is loaded again, because {reload.reason}")
             context.log("a table is loaded again", table=name, reason=reload.reason)
         if info.warning:
             await context.alert(f"table {name}: {info.warning}")
         self._urgent = True
 
-    async def _stop_table(self, name: str, status: Any, reason: str) -> None:
+    async def _stop_table(self, name: str, status: Any, reason: str, code: str = "") -> None:
         state = self._position.tables[name]
         self._dropped.pop(name, None)
         if (state.status, state.reason) != (status, reason):
+            is_repeated = bool(state.code) and state.reason == reason
             self._loads.cancel_load(name)
             state.live = False
             state.load = ""
             state.ranges = None
             state.status = status
             state.reason = reason
+            state.code = code
+            state.waits = False
             self._urgent = True
-            await self._source.context.alert(
-                f"table {name} is no longer followed: {reason}", critical=status == "stopped"
-            )
+            if not is_repeated:
+                text = f"table {name} is no longer followed: {reason}"
+                await self._source.context.alert(text, critical=status == "stopped")
 
     async def _count_new_copies(self, *, is_loaded: bool = False) -> None:
         if self._task.counter is not None:
@@ -494,8 +532,11 @@ class LogFollower:
 
     def _swap_tables(self, finished: Sequence[str], checked: Sequence[str]) -> bool:
         """Make finished loads visible. `checked`: the tables that were finished before the catalogue was read."""
-        for name in (names := [name for name in finished if name in checked]):
+        names = [name for name in finished if name in checked]
+        for name in names[:1] if self._stops.swaps_singly else names:
             state = self._position.tables[name]
+            if state.code:
+                self._source.context.report_schema_change(f"table {name} is loaded again, because it was stopped")
             if self._task.mirrors:
                 self._add_action(name, "swap", state.load)
             self._loads.cancel_load(name)
@@ -505,6 +546,7 @@ class LogFollower:
             state.count = None
             state.ranges = None
             state.reason = ""
+            state.code = ""
         return bool(names)
 
     # ---- the batches

@@ -21,6 +21,7 @@ from typing import Any
 
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.changes import TableState
+from collect_node.plugin.errors import CONNECTION_CODES
 from plugins.changes.log import LogSource, TablePage
 
 MAX_READERS = 4
@@ -82,8 +83,8 @@ class TableLoads:
         return [read for load in self.by_table.values() for read in load.reads.values()]
 
     def record_failure(self, table: str, error: Permanent) -> None:
-        """Note that a table cannot be read. A refused login is raised, because it is no fault of one table."""
-        if error.code == "credentials":
+        """Note that a table cannot be read. A refused connection is raised, because it is no fault of one table."""
+        if error.code in CONNECTION_CODES:
             raise error
         self.failures[table] = error
 

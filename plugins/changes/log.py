@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import ChangePosition
+from plugins.changes.stops import StopsTables
 from plugins.table_names import matches_name
 
 
@@ -93,7 +94,7 @@ class TablePage(NamedTuple):
     rejected: Sequence[Rejected] = ()
 
 
-class LogSource(Source[OptionsT], FollowsLog):
+class LogSource(Source[OptionsT], FollowsLog, StopsTables):
     """The log and the tables of a database. Subclass `ChangeSource`, which follows them.
 
     The options need `initial_snapshot`, `idle_timeout`, `stream`, `tables` and `exclude`. `prepare_load` and

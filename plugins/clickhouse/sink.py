@@ -36,6 +36,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.journal import TableChange
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from collect_node.plugin.outdated import refuse_outdated_records
@@ -112,6 +113,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         await super().initialize(context)
         self._db = Connection(context, **_SETTINGS)
         self._stagers: dict[str, TableStager] = {}
+        self._names = DestinationNames()
         self._swaps: dict[str, StagedWrite] = {}
         self._loads: dict[str, str] = {}
         self._offered: set[str] = set()
@@ -150,6 +152,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         if batch.change is not None and not batch.change.continues and not batch.records:
             return
         write = self._plan_write(batch, step)
+        if batch.change is not None:
+            self._names.add_table(write.visible, batch.stream)
         if step.action == "swap":
             self._swaps[self._name_table(batch.stream)] = write
         elif step.action == "begin":
@@ -334,7 +338,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 for transfer, _ in prepared:
                     await store.drop_table(transfer.prepared)
                 try:
-                    prepared = [made for write in writes if (made := await preparer.prepare_transfer(write, state))]
+                    prepared = []
+                    for write in writes:
+                        with self._names.blame(write.visible):
+                            prepared += filter(None, [await preparer.prepare_transfer(write, state)])
                 except CollectError:
                     if (await store.read_state()).number == number:
                         raise

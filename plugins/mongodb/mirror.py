@@ -22,11 +22,12 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
 from collect_node.plugin.context import SITE
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
 )
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, translate_mongo_errors
 from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
@@ -77,6 +78,9 @@ class ChangeCollections:
         self._writes: dict[Any, list[_Write]] = {}
         """A collection and a key -> the writes that lead to its last version. Other writes have a key of their own."""
         self._swaps: dict[str, ChangeStep] = {}
+        self._begun = list[tuple[str, str]]()
+        """The visible and the hidden collection of each load that the next commit begins."""
+        self._names = DestinationNames()
         self._states: dict[str, dict[str, Any]] = {}
         self._indexed: set[tuple[str, tuple[str, ...]]] = set()
         self._expected: dict[str, str] = {}
@@ -136,8 +140,11 @@ class ChangeCollections:
         step = batch.change or ChangeStep()
         name = self.pattern.name.replace(STREAM_PLACEHOLDER, batch.stream)
         target = self._name_hidden(name, step.load) if step.load else name
+        for known in (name, target):
+            self._names.add_table(known, batch.stream)
         await self._open_visible(name)
         if step.action == "begin":
+            self._begun.append((name, target))
             await self._begin_load(name, target)
         elif step.load or (await self._get_state(name)).get("mirrored"):
             self._expected[target] = name
@@ -220,10 +227,26 @@ class ChangeCollections:
         await self._store_writes([*part, *last], advance, swaps)
         self.count = 0
         await self._finish_swaps(swaps)
+        await self._drop_abandoned_loads()
+
+    async def _drop_abandoned_loads(self) -> None:
+        begun = dict(self._begun)
+        self._begun = []
+        for name, hidden in begun.items():
+            for other in await self._list_hidden(name):
+                if other != hidden:
+                    await self._database.drop_collection(other)
+
+    async def _list_hidden(self, name: str) -> list[str]:
+        return await self._database.list_collection_names(
+            filter={"name": {"$regex": f"^{self._name_hidden(name, '')}"}}
+        )
 
     async def _store_writes(
         self, writes: Sequence[_Write], advance: Callable[[Any], Awaitable[None]] | None = None, swaps: Any = ()
     ) -> None:
+        from pymongo.errors import BulkWriteError
+
         by_collection: dict[str, list[Any]] = {}
         for write in writes:
             by_collection.setdefault(write.collection, []).append(write.operation)
@@ -234,7 +257,11 @@ class ChangeCollections:
                 raise PositionMoved(None)
             for name, operations in by_collection.items():
                 built = await self._build_operations(name, operations, session)
-                await self._database[name].bulk_write(built, session=session)
+                try:
+                    await self._database[name].bulk_write(built, session=session)
+                except BulkWriteError:  # the driver must see other errors, to repeat the transaction
+                    with self._names.blame(name), translate_mongo_errors(self.plugin.options):
+                        raise
             if advance is not None:
                 await advance(session)
 
@@ -278,11 +305,12 @@ class ChangeCollections:
             if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
                 existing.remove(name)  # another site has created it again
         for target in expected.keys() - {*existing}:
-            raise Permanent(
-                f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete; to "
-                f"load it again, run `{self.plugin.refresh_command}`",
-                code="sink-behind",
-            )
+            with self._names.blame(target):
+                raise Permanent(
+                    f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete; "
+                    f"to load it again, run `{self.plugin.refresh_command}`",
+                    code="sink-behind",
+                )
 
     # ---- loads
 
@@ -336,9 +364,7 @@ class ChangeCollections:
                     else {name: {"$ne": None} for name in key}
                 )
                 await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
-        leftovers = await self._database.list_collection_names(
-            filter={"name": {"$regex": f"^{self._name_hidden(name, '')}"}}
-        )
+        leftovers = await self._list_hidden(name)
         return {"name": name, "hidden": hidden.name, "key": key, "shared": is_shared, "drop": leftovers}
 
     async def _finish_swaps(self, swaps: Sequence[dict[str, Any]]) -> None:

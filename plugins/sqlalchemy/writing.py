@@ -34,6 +34,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.journal import RunEntry, TableChange
 from collect_node.plugin.tables import (
@@ -77,6 +78,7 @@ class Writer:
         self._store = TargetStore(db, self._options.schema, self._options.table, context.site)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
+        self._names = DestinationNames()
 
     def open_table(self, state: TargetState | None = None, name: str = "") -> DestinationTable:
         state = state or self._store.read_state()
@@ -106,6 +108,8 @@ class Writer:
 
     def add_batch(self, batch: Batch) -> None:
         step = (batch.change if self._is_mirror else None) or ChangeStep()
+        if batch.change is not None and batch.stream:
+            self._names.add_table(self.name_table(batch.stream), batch.stream)
         if step.action:
             self._writes.append(_Write(self.name_table(batch.stream), step))
             for load in {step.load, ""}:
@@ -350,13 +354,14 @@ class Writer:
                 fields = staged.columns
                 key = staged.key
                 check = self._report_lost_values(table, self._shard.task, staged, starts_over=True)
-            with check:
+            with self._names.blame(name), check:
                 fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
                 table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
             had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
             if is_change and had_rows and not table.count_rows(1):
-                raise build_lost_rows_error(name, self._context.refresh_command)
+                with self._names.blame(name):
+                    raise build_lost_rows_error(name, self._context.refresh_command)
         return tables
 
     def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:

@@ -98,14 +98,14 @@ class FollowDisplay(ProgressBars):
 
     def _report_loads(self, written: int) -> None:
         tables = self.position.tables
-        loading = {name for name, state in tables.items() if state.load}
-        stopped = {name for name, state in tables.items() if state.status == "stopped"}
+        loading = {name for name, state in tables.items() if state.load and not state.code}
+        stopped = {name for name, state in tables.items() if state.shown_status == "stopped"}
         for name in sorted(stopped - self._stopped):
             self.print_event(f"Stopped {name}. The other tables continue.")
         if self.loaded is not None:
             for name in sorted(loading - self._loading):
                 self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
-            for name in sorted(self._loading - loading):
+            for name in sorted((self._loading | self._stopped) - loading):
                 if name in tables and tables[name].live:
                     self.print_event(f"Loaded {name}")
         elif not loading:
@@ -210,7 +210,7 @@ class Follower(Copier):
             CopiedTable(
                 name=name,
                 destination=describe_sink(fill_stream_name(sink, name)),
-                error=translate_message(state.reason) if state.status == "stopped" else None,
+                error=translate_message(state.reason) if state.shown_status == "stopped" else None,
             )
             for name, state in sorted(position.tables.items())
         ]

@@ -28,6 +28,7 @@ from collect_node.plugin import (
     RecordsRefused,
     Rejected,
     Source,
+    TableError,
 )
 from collect_node.plugin.changes import TABLE
 from collect_node.plugin.values import to_json_value
@@ -84,7 +85,7 @@ class DeadLetters:
             hidden = []
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
-            raise Permanent(f"record {index + 1} of a batch: {reason}", code=code)
+            raise TableError(batch.stream, f"record {index + 1} of a batch: {reason}", code=code)
         letter = DeadLetter(
             shard=self._shard,
             stream=batch.stream,
@@ -117,8 +118,11 @@ class DeadLetters:
         self.uncommitted.append(letter)
         self.count += 1
         if self.count > self._max_count:
-            raise Permanent(
-                f"more than {format_count(self._max_count, 'dead letter')}; the last one: {letter.reason}; "
+            [(stream, _)] = Counter(other.stream for other in reversed(self.uncommitted)).most_common(1)
+            last = next(other for other in reversed(self.uncommitted) if other.stream == stream)
+            raise TableError(
+                stream,
+                f"more than {format_count(self._max_count, 'dead letter')}; the last one: {last.reason}; "
                 f"fix the source or raise errors.max",
                 code="dead-letters",
             )

@@ -13,7 +13,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Comparable, PositionMoved, Record, RecordError, RecordsRefused, Sink, SinkTraits
+from collect_node.plugin import (
+    Batch,
+    Comparable,
+    PositionMoved,
+    Record,
+    RecordError,
+    RecordsRefused,
+    Sink,
+    SinkTraits,
+    TableError,
+)
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -76,7 +86,8 @@ class SinkServer:
             errors = [refusal] if isinstance(refusal, RecordError) else refusal.errors
             reply = SinkReply(refused=self._locate_records(errors, request.number, batch.records if batch else ()))
         except Exception as error:  # noqa: BLE001 -- the caller reports it
-            reply = SinkReply(failure=msgspec.convert(self._describe_error(error), SinkFailure))
+            table = error.table if isinstance(error, TableError) else ""
+            reply = SinkReply(failure=msgspec.convert({**self._describe_error(error), "table": table}, SinkFailure))
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.take_notices()
         return reply

@@ -11,6 +11,7 @@ Invariants:
 - If a commit finds another position (PositionMoved), another executor has worked on the shard. The attempt
   then starts over: it creates all plugins again, asks the sinks for their positions and continues there. The
   shard does not fail.
+- If one table of a change stream has a fault, the attempt starts over without it; see `plugins.changes.stops`.
 
 A commit is due every 10 s or 64 MB (`Cadence`), when a sink or the source is full, at the end of the source, and
 when the job drains or runs out of time. It is also due when the source fails or asks to be called later; otherwise
@@ -34,12 +35,16 @@ from collect_node.plugin import (
     PositionMoved,
     Retryable,
     Source,
+    TableError,
+    blame_table,
 )
+from collect_node.plugin.errors import SHARED_CODES
 from node.core.protocol.jobs import DeadLetter, JobReport
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.host.records import close_stream, slice_records
+from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
@@ -51,6 +56,7 @@ from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.sink_check import explain_lost_commits
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
+from plugins.changes.stops import StopsTables, TableStops
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
@@ -89,6 +95,7 @@ class Pipeline:
         self._transforms = create_transforms(plugins)
         self._filtered_rows: list[FilteredRows] = []
         self._mirror_counts: MirrorCounts | None = None
+        self._stops: TableStops | None = None
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
@@ -118,15 +125,45 @@ class Pipeline:
                 return await self._run_attempt()
             except PositionMoved:
                 before = self._sinks.positions
-                await self.close()
-                self.progress.roll_back()
-                self._dirty = False
-                self._continues = False
-                self._bytes = 0
-                self._committed_at = self._now()  # otherwise every batch would get its own commit
+                await self._roll_back()
                 if before == stuck:
                     raise Retryable("a sink reports that its position has moved, but it is unchanged") from None
                 stuck = before
+            except Permanent as error:
+                if not self._isolate_fault(error):
+                    raise
+                await self._roll_back()
+
+    async def _roll_back(self) -> None:
+        """Discard what is not committed, before another attempt."""
+        await self.close()
+        self.progress.roll_back()
+        self._dirty = False
+        self._continues = False
+        self._bytes = 0
+        self._committed_at = self._now()  # otherwise every batch would get its own commit
+
+    def _isolate_fault(self, error: Permanent) -> bool:
+        """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
+        stops = self._stops
+        source = self._plugins.spec.source
+        if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
+            return False  # a new temporary slot begins after the changes that were rolled back
+        if not isinstance(error, TableError):
+            if stops.swaps_singly or error.code in SHARED_CODES or not self._sinks.swaps_several_tables:
+                return False
+            stops.swaps_singly = True
+            return True
+        if not stops.may_stop(error.table):
+            return False
+        text = replace_surrogates(mask_secrets(str(error), self._plugins.secret_values))
+        stops.add_fault(TableError(error.table, text, code=error.code))
+        return True
+
+    def _create_stops(self, *, mirrors: bool) -> TableStops:
+        """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
+        retries = mirrors and not self._plugins.spec.source.get("temporary_slot")
+        return TableStops(retries=retries, refresh_command=self._plugins.format_run_command("--full-refresh"))
 
     async def close(self) -> None:
         """Close all plugins. Uncommitted rows are discarded."""
@@ -216,6 +253,9 @@ class Pipeline:
         if context.changes.mirrors and not self._plugins.job.letters:
             self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)
             context = replace(context, changes=replace(context.changes, counter=self._mirror_counts))
+        if isinstance(source, StopsTables):
+            self._stops = self._stops or self._create_stops(mirrors=context.changes.mirrors)
+            source.stops = self._stops
         self._may_flush = context.changes.whole_transactions
         stream = source.collect(context)
         try:
@@ -309,7 +349,8 @@ class Pipeline:
         if self._sinks.last_sink_active or (self._first_pass and self._sinks.opened_at.max_cursor is None):
             self.progress.advance_cursor(batch)
         self._continues = batch.change is not None and batch.change.continues
-        transformed, skipped = await self._apply_transforms(batch) if self._transforms.needed else (batch, 0)
+        with blame_table(batch.stream if batch.change else ""):
+            transformed, skipped = await self._apply_transforms(batch) if self._transforms.needed else (batch, 0)
         self._step = ""
         if self._transforms.needed:
             await self._plugins.raise_held_alerts()

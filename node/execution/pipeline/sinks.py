@@ -19,7 +19,17 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Checkpoint, Flushable, Position, RecordError, RecordsRefused, Sink, Verifiable
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Flushable,
+    Position,
+    RecordError,
+    RecordsRefused,
+    Sink,
+    Verifiable,
+    blame_table,
+)
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
@@ -70,6 +80,10 @@ class ShardSink:
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
     _removals: list[RejectionTracker] = field(default_factory=list)
     warn: Callable[[str], None] = lambda _: None
+    tables: set[str] = field(default_factory=set)
+    """The tables of a change stream that have batches in the next commit."""
+    swaps: int = 0
+    """How many of these batches make a load visible."""
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
@@ -78,7 +92,12 @@ class ShardSink:
             return 0
         if self.versions is not None:
             batch = await self.versions.drop_older_records(batch)
-        taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+        table = batch.stream if batch.change else ""
+        with blame_table(table):
+            taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+        if table and batch.change:
+            self.tables.add(table)
+            self.swaps += batch.change.action == "swap"
         if batch.schema.fields and not (batch.records or batch.change):
             self._has_announcement = True
         if self.plugin.refuses_at_commit:
@@ -103,11 +122,12 @@ class ShardSink:
         Without a checkpoint, only flush.
         """
         try:
-            if to is None:
-                await require_capability(self.plugin, Flushable).flush(self.position)
-            elif not is_same_position(self.position, to.position):
-                await self.plugin.commit(self.position, to)
-                self._has_announcement = False
+            with blame_table(min(self.tables) if len(self.tables) == 1 else ""):
+                if to is None:
+                    await require_capability(self.plugin, Flushable).flush(self.position)
+                elif not is_same_position(self.position, to.position):
+                    await self.plugin.commit(self.position, to)
+                    self._has_announcement = False
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
             count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
@@ -117,6 +137,9 @@ class ShardSink:
         self.position = self.position if to is None else to.position
         self._uncommitted = []
         self._removals = []
+        if to is not None:
+            self.tables = set()
+            self.swaps = 0
         return 0
 
     async def commit_empty_stream(self) -> None:
@@ -261,6 +284,11 @@ class ShardSinks:
         count = versions.dropped
         versions.dropped = 0
         return count
+
+    @property
+    def swaps_several_tables(self) -> bool:
+        """Whether the next commit, or the one that has failed, makes several loads visible."""
+        return any(sink.swaps > 1 for sink in self._sinks)
 
     @property
     def last_sink_active(self) -> bool:

@@ -165,15 +165,15 @@ def _describe_tables(
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
     for name, table in sorted(position.tables.items()):
-        state = table.status or ("loading" if table.load else following)
+        state = table.shown_status or ("loading" if table.load else following)
         is_current = table.live and not table.status
         yield StreamDetail(
             name=name,
             state=state,
             mode="changes",
             write_modes=[sink.get("mode") or "append" for sink in sinks],
-            error=table.reason if table.status else None,
-            warnings=[table.reason] if table.reason and not table.status else [],
+            error=table.shown_reason if table.shown_status else None,
+            warnings=[table.reason] if table.reason and not table.shown_status else [],
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
             rows=table.records,
             lag_s=task.changes.lag_s if is_current else None,

@@ -32,6 +32,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.runs import require_position
 from collect_node.plugin.tables import (
     OnDelete,
@@ -81,6 +82,9 @@ class Mirror(SinkPart):
         self._writers: dict[_Target, ChangeWriter] = {}
         self._steps: dict[_Target, list[_Step]] = {}
         self._swaps: dict[str, ChangeStep] = {}
+        self._begun: dict[str, str] = {}
+        """A table -> the load that the next commit begins."""
+        self._names = DestinationNames()
         self._parents: dict[str, list[str]] = {}
         """A table -> the quoted names of the tables that it refers to."""
         self._sequences: dict[str, list[TableSequence]] = {}
@@ -98,6 +102,9 @@ class Mirror(SinkPart):
         """Keep a batch for the table `name` until the next commit. Raises RecordError."""
         step = batch.change
         assert step is not None
+        self._names.add_table(name, batch.stream)
+        if step.action == "begin":
+            self._begun[name] = step.load
         if step.action == "swap":
             self._swaps[name] = step
         if step.action in ("begin", "swap"):
@@ -184,7 +191,8 @@ class Mirror(SinkPart):
             for target in self._steps:
                 await self._claim_rows(target)
                 if not target.load:
-                    await self._advance_sequences(target.name)
+                    with self._names.blame(target.name):
+                        await self._advance_sequences(target.name)
             if to is not None:
                 await self._commit_transaction(to, transfers)
         except (RecordError, RecordsRefused) as error:
@@ -208,7 +216,8 @@ class Mirror(SinkPart):
         await (self.db.execute("SAVEPOINT collect_part") if was_open else self._begin_transaction(expected))
         refusals: _Refusals = []
         for writer, part in writes:
-            refusals += [(writer, refusal) for refusal in await writer.write(part, search=search)]
+            with self._names.blame(part[0].name if part else ""):
+                refusals += [(writer, refusal) for refusal in await writer.write(part, search=search)]
             if refusals and not search:
                 break
         if search:
@@ -276,7 +285,8 @@ class Mirror(SinkPart):
         first: _Writes = []
         rest: _Writes = []
         for target in await self._order_targets():
-            writes = await self._prepare_target(target, columnar=columnar)
+            with self._names.blame(target.name):
+                writes = await self._prepare_target(target, columnar=columnar)
             if writes and writes[0][1] and writes[0][1][0].deleted:  # children are deleted before their parents
                 first.insert(0, (writes[0][0], [writes[0][1].pop(0)]))
             rest += [(writer, part) for writer, part in writes if part]
@@ -418,7 +428,8 @@ class Mirror(SinkPart):
         """Return a transfer for the tables whose rows are replaced, and one for those whose rows are merged."""
         groups: dict[bool, list[str]] = {}
         for name, step in self._swaps.items():
-            await self._require_table(_Target(name, step.load))
+            with self._names.blame(name):
+                await self._require_table(_Target(name, step.load))
             await self.ownership.refresh_claims(name)
             if await self._find_stored_key(self._name_staging(name)):
                 async with (
@@ -430,7 +441,7 @@ class Mirror(SinkPart):
             groups.setdefault(merges, []).append(name)
         transfers = []
         for merges, names in groups.items():
-            transfer = RowTransfer(self.db, self.schemas, self.ownership)
+            transfer = RowTransfer(self.db, self.schemas, self.ownership, self._names)
             await transfer.prepare_tables([(name, self._name_staging(name)) for name in names], starts_over=not merges)
             await transfer.rebuild_tables(self._shards)
             transfers.append((transfer, names))
@@ -505,9 +516,11 @@ class Mirror(SinkPart):
             self.schemas.forget_table(name)
 
     async def _drop_staging_tables(self) -> None:
-        """Drop the staging tables of the swapped tables, also those of loads that were begun again."""
-        for name in self._swaps:
+        """Drop the staging tables of the swapped tables, and those of loads that were given up."""
+        current = self._begun | dict.fromkeys(self._swaps, "")
+        self._begun = {}
+        for name, load in current.items():
             for run, staging in await self.state.select_rows(TABLES, "run, staging", name=name):
-                if staging:
+                if staging and run != load:
                     await self.ownership.drop_staging_table(name, staging)
                     await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
@@ -35,7 +36,10 @@ from plugins.sql.writing.writer import RUN_COLUMN, build_soft_delete, name_key_t
 class RowTransfer:
     """The changes that one publish makes to the user's tables. All but `prepare_tables` need its transaction."""
 
-    def __init__(self, db: Database, schemas: SchemaManager, ownership: TableOwnership) -> None:
+    def __init__(
+        self, db: Database, schemas: SchemaManager, ownership: TableOwnership, names: DestinationNames | None = None
+    ) -> None:
+        self._names = names or DestinationNames()
         self._db = db
         self._schemas = schemas
         self._ownership = ownership
@@ -63,7 +67,8 @@ class RowTransfer:
                 if (key := swap.read_standalone_key(self._ownership, name, staging)) is not None:
                     self._keys[name] = [staged[field].name for field in key if field in staged]
                 if not (self._db.swaps_tables and name in self._keys):
-                    await self._fit_table(name)
+                    with self._names.blame(name):
+                        await self._fit_table(name)
 
     async def swap_tables(self, *, replaces: bool, whole: bool) -> set[str]:
         """Swap in the standalone staging tables where that is possible, and return the names of these tables.
@@ -77,7 +82,8 @@ class RowTransfer:
                 swapped.add(name)
                 del self._staged[name]
             else:
-                await self._fit_table(name)
+                with self._names.blame(name):
+                    await self._fit_table(name)
         return swapped
 
     async def _fit_table(self, name: str) -> None:
@@ -208,7 +214,8 @@ class RowTransfer:
                 moves.append(await self._plan_move(name, shards, key))
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
-                await self._check_table_empty(name)
+                with self._names.blame(name):
+                    await self._check_table_empty(name)
             move = await self._plan_move(name, shards, ())
             move.replaces = True
             move.has_other_columns = name in self._staged and await self._has_other_columns(name)
@@ -236,10 +243,11 @@ class RowTransfer:
         if change.key and self._db.swaps_tables and not upserts:
             change = change._replace(key=())  # see `add_missing_keys`
         try:
-            async with self._db.savepoint():
-                await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
-                if change.columns or change.key or table.primary_key:
-                    await self._schemas.alter_table(name, table, change)
+            with self._names.blame(name):
+                async with self._db.savepoint():
+                    await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
+                    if change.columns or change.key or table.primary_key:
+                        await self._schemas.alter_table(name, table, change)
         except Permanent as error:
             pairs = [(table.columns[new.name].field, new) for new in change.columns]
             holds = all(
