@@ -77,6 +77,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `error`, `code`: why the delivery fails. `blocked`: it will not succeed until somebody acts.
     - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
     - `sealed_error`: the reason for `error`, which the main mesh has encrypted for itself.
+    - `stopped`: each table that the sink of a mirror has stopped -> the reason, encrypted in the same way.
     """
 
     records: int = 0
@@ -91,6 +92,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     notice: str = ""
     notice_at: float | None = None
     sealed_error: str = ""
+    stopped: dict[str, str] = {}
 
 
 class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -102,6 +104,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `error`, `code`: why it is refused, or why its last run has failed.
     - `warnings`: for example that the log of the source is growing while the buffer is full.
     - `lag`: for a change stream, the seconds by which the site is behind its source.
+    - `stopped`: for each stopped table of a change stream, a text with its name, the cause and the remedy.
     """
 
     task: str
@@ -112,6 +115,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     warnings: list[str] = []
     dead_letters: int = 0
     lag: float | None = None
+    stopped: list[str] = []
     backlog: Backlog = msgspec.field(default_factory=Backlog)
 
 

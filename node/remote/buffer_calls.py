@@ -58,10 +58,14 @@ class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BufferAnswer(msgspec.Struct, array_like=True):
-    """`moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible."""
+    """`moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible.
+
+    `stopped`: the tables whose changes the main mesh leaves out, until a new load of them begins.
+    """
 
     moved: bytes | None = None
     is_full: bool = False
+    stopped: list[str] = []
 
 
 class AppendBuffer(Call[BufferAnswer], name="buffer.append"):

@@ -60,6 +60,8 @@ class BufferSink(Sink[Any], Flushable):
         self._stored = calls.ShardState()
         self._is_full = False
         self._commit_bytes = 0
+        self.stopped_tables: list[str] = []
+        """See `BufferAnswer.stopped`."""
         self._begin_entry()
 
     def _begin_entry(self) -> None:
@@ -153,6 +155,7 @@ class BufferSink(Sink[Any], Flushable):
         if answer.moved is not None:
             raise PositionMoved(self._decode_position(answer.moved))
         self._stored = commit.to
+        self.stopped_tables = answer.stopped
         self._is_full = answer.is_full
 
     async def list_lost_shards(self, reported: Mapping[str, int]) -> list[str]:

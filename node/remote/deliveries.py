@@ -1,7 +1,8 @@
 """The messages with which a site delivers the buffer of one stream, and the answers of the receiver.
 
     site -> receiver    (Begin, (Write*, Commit)*, Publish?)*, End
-    receiver -> site    Committed, Published, SinkNotice; Refusal or Mismatch end the session
+    receiver -> site    Committed, Published, SinkNotice, StoppedTables;
+                        Refusal, TableRefused or Mismatch end the session
 
 The site does not wait for an answer before it sends the next message. Each commit has a random id, and names no more
 than the id of the commit before it. The receiver stores the id as the position of the real sink. So the commits form a
@@ -48,6 +49,16 @@ class SiteRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     number: _Number = 0
 
 
+class StoppedTable(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A table whose changes the sink does not take; see `stopped_tables`.
+
+    `sealed_error`: that of `SessionOutput`. `is_loading`: a new load has begun, and the sink takes that.
+    """
+
+    sealed_error: Annotated[str, Meta(max_length=4000)] = ""
+    is_loading: bool = False
+
+
 class Begin(msgspec.Struct, tag=1, kw_only=True, array_like=True):
     """The following messages belong to this run.
 
@@ -55,6 +66,7 @@ class Begin(msgspec.Struct, tag=1, kw_only=True, array_like=True):
     published. `starts_run`, `starts_generation`: the site has delivered nothing of the run, or of its generation.
     `accepts`: continue whatever the sink has. `only_checks`: nothing follows.
     `excused`: the positions of the refused records that the site has stored as dead letters.
+    `faults`: the tables that the sink has refused in the next commit, and that are to be stopped.
     """
 
     run: SiteRun
@@ -65,6 +77,7 @@ class Begin(msgspec.Struct, tag=1, kw_only=True, array_like=True):
     accepts: bool = False
     only_checks: bool = False
     excused: list[tuple[int, int, int]] = []
+    faults: Annotated[dict[_Name, StoppedTable], Meta(max_length=10_000)] = {}
 
 
 class Write(msgspec.Struct, tag=2, array_like=True):
@@ -97,7 +110,7 @@ class Head(msgspec.Struct, kw_only=True):
     """The newest commit of a site in a sink. It is stored as the position of the shard.
 
     `sequence`: counts the commits. `records`, `refused`: those of the run so far that the sink has stored, and that it
-    has refused.
+    has refused. `stopped`: the tables whose changes are left out.
     """
 
     id: str = ""
@@ -107,6 +120,7 @@ class Head(msgspec.Struct, kw_only=True):
     records: int = 0
     state: bytes = b""
     refused: int = 0
+    stopped: dict[str, StoppedTable] = {}
 
 
 class Committed(msgspec.Struct, tag=11, array_like=True):
@@ -151,6 +165,22 @@ class SinkNotice(msgspec.Struct, tag=15, array_like=True):
     text: str
 
 
+class TableRefused(msgspec.Struct, tag=21, array_like=True):
+    """The error that ends the session concerns only this table of a mirror.
+
+    `needs_consent`: a new load may not bring back the rows that are lost if the table is stopped.
+    """
+
+    table: str
+    needs_consent: bool
+
+
+class StoppedTables(msgspec.Struct, tag=22, array_like=True):
+    """`Head.stopped`, before the answer for that head. Until a session has this message, no table is stopped."""
+
+    tables: dict[str, StoppedTable]
+
+
 class DeliveryReply(msgspec.Struct, array_like=True):
     """The body of the answer to `POST /v1/site/deliveries`: the id of the session, and its `SessionOutput`."""
 
@@ -159,4 +189,4 @@ class DeliveryReply(msgspec.Struct, array_like=True):
 
 
 SiteMessage = Begin | Write | Commit | Publish | End
-ReceiverMessage = Committed | Published | Mismatch | Refusal | SinkNotice
+ReceiverMessage = Committed | Published | Mismatch | Refusal | SinkNotice | TableRefused | StoppedTables

@@ -152,6 +152,10 @@ class SiteRules:
         if not any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs)):
             raise _build_refusal(f"the stream {name!r}; to deliver its records, add it to the task again")
 
+    def selects_table(self, name: str) -> bool:
+        """Check whether the task includes a table now."""
+        return self._selects_stream(self._spec, name)
+
     def _selects_stream(self, spec: TaskSpec, name: str) -> bool:
         wanted, excluded = streams.list_stream_filters(spec.source, self._source)
         is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)

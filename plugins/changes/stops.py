@@ -17,7 +17,7 @@ import dataclasses
 import math
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from collect_node.plugin import TableError
 from collect_node.plugin.changes import TableState
@@ -30,6 +30,8 @@ RETRY_SHARE = 0.1
 MAX_REASON_LENGTH = 600
 """Characters of an error that are kept, because each checkpoint has them."""
 REFRESH_OPTION = "--full-refresh"
+DELIVERY_CODE = "not-delivered"
+_NOT_DELIVERED = "the main mesh cannot store it; solve the problem that `collect show` names there"
 _RETRIES = "the task then loads the table again within minutes, or in its next run"
 _NEXT_RUN = "the next run then loads the table again; pause and resume a task that is running"
 
@@ -63,6 +65,7 @@ class TableStops:
         self._delays: dict[str, float] = {}
         self._loaded_at: dict[str, float] = {}
         """Table -> when its current load began."""
+        self._has_committed = False
         self.swaps_singly = False
 
     def watch_tables(self, tables: Mapping[str, TableState]) -> None:
@@ -91,6 +94,14 @@ class TableStops:
         retry_at = now + delay if self._retries and not waits else math.inf
         self._faults[name] = TableFault(reason, error.code, waits, now if is_old else retry_at)
         self.swaps_singly = False
+
+    def add_delivery_faults(self, tables: Iterable[str]) -> None:
+        """Stop the tables whose changes the main mesh leaves out. A site calls it after each commit."""
+        for name in tables:
+            if name in self._tables and not (self._tables[name].status or name in self._faults):
+                error = TableError(name, _NOT_DELIVERED, code=DELIVERY_CODE)
+                self.add_fault(error, is_old=not self._has_committed)
+        self._has_committed = True
 
     def get_fault(self, table: str) -> TableFault | None:
         return self._faults.get(table)

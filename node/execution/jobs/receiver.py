@@ -7,6 +7,7 @@ The receiver keeps no state. The identity in the sink names the site's newest ru
 import asyncio
 import contextlib
 import hashlib
+import shlex
 
 import msgspec
 from msgspec.structs import replace
@@ -23,8 +24,10 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     SinkHistory,
+    TableError,
     Verifiable,
 )
+from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
@@ -37,6 +40,7 @@ from node.remote import deliveries as wire
 from node.remote.pacing import Pacer
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key
 from node.remote.spool import Spool
+from node.remote.stopped_tables import TableGate
 from node.remote.streams import FrameReader, SessionEnd
 from node.spec.effective import decode_spec, deletes_rows
 from plugins.encoding.batches import decode_site_batch
@@ -61,6 +65,7 @@ class SiteIdentity(msgspec.Struct, frozen=True):
     after: str = ""
     published: str = ""
     sequence: int = 0
+    stopped: dict[str, wire.StoppedTable] = {}
 
 
 class _SessionEnded(Exception):
@@ -112,6 +117,8 @@ class DeliveryReceiver:
                     await asyncio.sleep(0)  # other sites share the event loop
         except PositionMoved:
             raise Retryable("another delivery of the site has written to the sink meanwhile", code="conflict") from None
+        except TableError as error:
+            raise (self._run.refuse_table(error) if self._run else error) from None
         except _DATA_ERRORS as error:
             reason = f"it cannot take what the site has sent ({format_plugin_error(error)})"
             raise Permanent(reason, code="malformed") from None
@@ -125,6 +132,7 @@ class DeliveryReceiver:
             self._rules.check_run(message.run)
             self._run = _ReceivedRun(self._task_plugins, message, self._session, self._rules, self._pacer)
             await self._run.check_head()
+            self._run.open_gate()
         elif self._run is None:
             raise Permanent("a delivery must begin with its run", code="malformed")
         elif isinstance(message, wire.Write):
@@ -178,6 +186,7 @@ class _ReceivedRun:
         self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
         self._sink: ShardSink | None = None
         self._head = wire.Head(id=begin.after)
+        self._gate = TableGate({}, {}, rules.selects_table)
         self._identity: SiteIdentity | None = None
         """To be stored before the run is opened."""
         self._is_open = self._is_closed_for_commits = False
@@ -211,7 +220,8 @@ class _ReceivedRun:
         newest = max(identity.run, published)
         has_begun = identity.run == this != (head.generation, head.run)
         if has_begun and (identity.after, identity.published) == (begin.after, history.run):
-            self._head = wire.Head(id=begin.after, sequence=identity.sequence)  # the first commit did not arrive
+            # The first commit did not arrive.
+            self._head = wire.Head(id=begin.after, sequence=identity.sequence, stopped=identity.stopped)
             return
         starts_over = begin.starts_generation and run.generation > newest[0]
         continues = head.id == begin.after and published[1] >= begin.published
@@ -219,11 +229,12 @@ class _ReceivedRun:
             is_published = published >= (head.generation, head.run)
             self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
             raise _SessionEnded
-        self._head = head
+        self._head = head = replace(head, stopped={}) if starts_over else head
         hides_commits = self._plugins.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
         if identity.run != this:
-            self._identity = SiteIdentity(this, (head.generation, head.run), begin.after, history.run, head.sequence)
+            head_run = (head.generation, head.run)
+            self._identity = SiteIdentity(this, head_run, begin.after, history.run, head.sequence, head.stopped)
             await self._check_published(plugin, history)
 
     async def _find_head(self, plugin: Verifiable, runs: list[tuple[int, int]]) -> wire.Head:
@@ -253,6 +264,38 @@ class _ReceivedRun:
         self._session.send(wire.Mismatch(head, is_published, *newest))
         raise _SessionEnded
 
+    # ---- stopped tables
+
+    @property
+    def _may_stop_tables(self) -> bool:
+        """Whether the sink is a mirror of several tables, and remembers the head across runs."""
+        spec = self._plugins.spec
+        is_mirror = (
+            self._run.changes and self._run.mode == "upsert" and self._plugins.get_sink_traits(0).mirrors_changes
+        )
+        has_one_table = bool(spec.source.get("table") or spec.source.get("collection"))
+        return is_mirror and not has_one_table and self._plugins.get_sink_traits(0).has(Verifiable)
+
+    def open_gate(self) -> None:
+        """Call it after `check_head`."""
+        faults = self._begin.faults if self._may_stop_tables else {}
+        self._gate = TableGate(self._head.stopped, faults, self._rules.selects_table)
+        if self._head.stopped:
+            self._session.send(wire.StoppedTables(self._head.stopped))
+
+    def refuse_table(self, error: TableError) -> Permanent:
+        """Tell the site if it can continue without a table. Returns the error that ends the session."""
+        if not (self._run.changes and error.table):
+            return error
+        text = str(error).removeprefix(f"table {error.table}: ")
+        if not (self._may_stop_tables and self._rules.selects_table(error.table)):
+            return Permanent(f"table {error.table}: {text}", code=error.code)
+        is_exact = choose_on_delete(self._plugins.spec.sink[0].get("on_delete"), changes=True) == "delete"
+        self._session.send(wire.TableRefused(error.table, not (is_exact or self._gate.was_stopped(error.table))))
+        command = self._plugins.format_run_command("--full-refresh")
+        text = text.replace(f"`{command}`", f"`{command} --site SITE --stream {shlex.quote(error.table)}`")
+        return Permanent(text, code=error.code)
+
     # ---- records
 
     async def _open_sink(self) -> ShardSink:
@@ -281,6 +324,9 @@ class _ReceivedRun:
         self._pacer.begin_step()
         batch, weight = decode_site_batch(write.batch, write.number)
         self._rules.check_batch(self._run, batch)
+        if not self._gate.admit_batch(batch):
+            await self._pacer.end_step()
+            return False
         self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
         continues = batch.change is not None and batch.change.continues
         batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.job.site)
@@ -319,6 +365,7 @@ class _ReceivedRun:
             return
         earlier = before if (before.generation, before.run) == (run.generation, run.number) else wire.Head()
         head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
+        head.stopped = dict(self._gate.tables)
         while True:
             self._report_refusals(stops=sink.plugin.effect is Effect.EXACTLY_ONCE)
             head = replace(head, records=earlier.records + self._records, state=commit.state)
@@ -326,6 +373,9 @@ class _ReceivedRun:
             if not (refused := await sink.commit(Checkpoint(msgspec.to_builtins(head)))):
                 break
             self._records -= refused
+        self._gate.mark_committed()
+        if head.stopped or before.stopped:
+            self._session.send(wire.StoppedTables(head.stopped))
         self._session.send(wire.Committed(head.id, head.sequence, len(self._letters.uncommitted)))
         self._head = head
         self._records = 0

@@ -479,6 +479,8 @@ class Pipeline:
         await self._sinks.commit(Checkpoint(position, max_cursor=self.progress.pending_cursor), store_new_letters)
         if self._source is not None:
             await self._source.acknowledge(position)
+        if self._stops is not None:
+            self._stops.add_delivery_faults(self._sinks.list_stopped_tables())
         self._committed_at = now = self._now()
         self.progress.mark_committed(position, moved=self._sinks.all_aligned, stored=stored)
         if not last and (stored_count or not self._plugins.captures_changes or self.progress.is_report_due(now)):

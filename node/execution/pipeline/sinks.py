@@ -36,6 +36,7 @@ from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
+from node.remote.buffer_sink import BufferSink
 from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, CommitsAndPublishes, require_capability
 
 
@@ -284,6 +285,12 @@ class ShardSinks:
         count = versions.dropped
         versions.dropped = 0
         return count
+
+    def list_stopped_tables(self) -> list[str]:
+        """List the tables whose changes the main mesh leaves out, as of the last commit of a site."""
+        return [
+            name for sink in self._sinks if isinstance(sink.plugin, BufferSink) for name in sink.plugin.stopped_tables
+        ]
 
     @property
     def swaps_several_tables(self) -> bool:

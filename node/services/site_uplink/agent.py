@@ -419,6 +419,8 @@ class UpstreamAgent:
             name = names.get(report.task, report.task)
             if report.state == "refused":
                 yield f"this site does not run the task {name} of the main mesh: {report.error}"
+            for table in report.backlog.stopped:
+                yield f"the main mesh cannot store the table {table} of the task {name}; see `collect show` there"
             if report.backlog.blocked:
                 yield f"the task {name} cannot deliver to the main mesh: {report.backlog.error}"
 
@@ -448,7 +450,8 @@ def _summarize_report(report: TaskReport) -> object:
     backlog = report.backlog
     state = "scheduled" if report.state == "running" else report.state
     delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None)
-    return report.task, state, report.last_run, report.code, len(report.warnings), bool(report.dead_letters), delivery
+    problems = (len(report.warnings), bool(report.dead_letters), *backlog.stopped, *report.stopped)
+    return report.task, state, report.last_run, report.code, problems, delivery
 
 
 async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:

@@ -27,6 +27,7 @@ from node.execution.host.plugin_calls import StoreDeadLetters
 from node.problems import Refused, build_refusal
 from node.remote import buffer_calls as calls
 from node.remote import deliveries as wire
+from node.remote.session_calls import SessionOutput
 from node.remote.streams import encode_frame
 from node.service import ServiceHost
 from node.services.site_uplink import recovery
@@ -53,6 +54,7 @@ MIN_COMMIT_LIMIT = 8 << 20
 """Bytes that one commit may have even if the buffer is smaller. A batch of the default size has less."""
 REFRESH_INTERVAL = 120.0
 """Seconds after which a task that has not started over is asked again."""
+_TABLE_REFUSED = "table"
 
 logger = get_logger(__name__)
 
@@ -79,12 +81,17 @@ class DeliveryFailed(Exception):
 
 @dataclass(eq=False)
 class _Delivery:
-    """How the delivery of one log is going. `excused`: see `Begin`. `is_checked`: the sink has confirmed the head."""
+    """How the delivery of one log is going. `is_checked`: the sink has confirmed the head.
+
+    `excused`, `faults`: see `Begin`. `stopped`: see `Head`.
+    """
 
     key: LogKey
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     failure: DeliveryFailed | None = None
     excused: list[tuple[int, int, int]] = field(default_factory=list)
+    faults: dict[str, wire.StoppedTable] = field(default_factory=dict)
+    stopped: dict[str, wire.StoppedTable] = field(default_factory=dict)
     is_checked: bool = False
     refreshed: tuple[int, float] = (-1, 0.0)
     """The generation that was last asked to start over, and when."""
@@ -132,7 +139,11 @@ class Forwarder:
         for key, log in [*self._buffer.logs.items()] if self._buffer else ():
             delivery = self._deliveries.get(key)
             by_task.setdefault(key[0], []).append((key[1], log, delivery.failure if delivery else None))
-        return {task: _sum_logs(logs) for task, logs in by_task.items()}
+        backlogs = {task: _sum_logs(logs) for task, logs in by_task.items()}
+        for (task, _), delivery in self._deliveries.items():
+            if task in backlogs:
+                backlogs[task].stopped |= {name: table.sealed_error for name, table in delivery.stopped.items()}
+        return backlogs
 
     def count_undelivered(self, task: str) -> int | None:
         """Count the records of a task in the buffer. None: the buffer is not open."""
@@ -226,7 +237,18 @@ class Forwarder:
         moved = await self._call_buffer(buffer.append_data, call)
         if call.commit is not None:
             self._wake_delivery(call.shard)
-        return calls.BufferAnswer(moved, is_full=self.used_bytes >= self._limit)
+        stopped = await self._list_stopped_tables(buffer, call.shard) if call.commit else []
+        return calls.BufferAnswer(moved, is_full=self.used_bytes >= self._limit, stopped=stopped)
+
+    async def _list_stopped_tables(self, buffer: Buffer, shard: calls.BufferedShard) -> list[str]:
+        """List the tables whose changes the sink leaves out; none while the buffer may have a new load for them."""
+        delivery = self._deliveries.get((shard.task, shard.stream))
+        if delivery is None or not delivery.stopped:
+            return []
+        entries = await self._call_buffer(buffer.list_entries, delivery.key, MAX_ENTRIES)
+        if len(entries) == MAX_ENTRIES or any(entry.has_action for entry in entries):
+            return []
+        return [name for name, table in delivery.stopped.items() if not table.is_loading]
 
     async def _wait_for_room(self) -> None:
         """A commit that has begun may finish, or shards could fill the buffer with data that none of them commits."""
@@ -318,21 +340,38 @@ class Forwarder:
         key = delivery.key
         letters = list[DeadLetter]()
         mismatches = list[wire.Mismatch]()
+        refused_tables = list[wire.TableRefused]()
+        stopped = dict[str, wire.StoppedTable]()
 
         async def on_message(message: wire.ReceiverMessage) -> None:
+            nonlocal stopped
             if isinstance(message, wire.Refusal):
                 letters.append(message.letter)
             elif isinstance(message, wire.Mismatch):
                 mismatches.append(message)
+            elif isinstance(message, wire.TableRefused):
+                refused_tables.append(message)
+            elif isinstance(message, wire.StoppedTables):
+                stopped = delivery.stopped = message.tables
             else:
+                if isinstance(message, wire.Committed):
+                    delivery.stopped = stopped
+                    delivery.faults = {}
                 await self._store_letters(delivery, letters, entries)
                 await self._call_buffer(buffer.record_answer, key, message)
                 self._has_room.set()
 
         read_chunk = functools.partial(self._call_buffer, buffer.read_chunk)
-        frames = iter_frames(log, entries, delivery.excused, read_chunk) if entries else _iter_check_frames(log)
+        frames = (
+            iter_frames(log, entries, delivery.excused, read_chunk, delivery.faults)
+            if entries
+            else _iter_check_frames(log)
+        )
         async with self._sessions:
             output = await self._sender.send_session(key[0], frames, on_message)
+        if output.error and refused_tables and refused_tables[0].table not in delivery.faults:
+            await self._stop_table(buffer, delivery, refused_tables[0], output)
+            return
         if output.error:
             raise DeliveryFailed(output.error, output.code, blocked=not output.retryable, sealed=output.sealed_error)
         await self._store_letters(delivery, letters, entries)
@@ -344,6 +383,22 @@ class Forwarder:
         elif key in buffer.logs and not buffer.logs[key].entries:
             delivery.excused = []
         delivery.is_checked = True
+
+    async def _stop_table(
+        self, buffer: Buffer, delivery: _Delivery, refused: wire.TableRefused, output: SessionOutput
+    ) -> None:
+        """Let the next session leave out a table. Raises DeliveryFailed if the user must agree to that first."""
+        task = delivery.key[0]
+        if refused.needs_consent:
+            if not self._has_accepted_sink(task, buffer.logs[delivery.key]):
+                command = f"{_format_run_command(self._assignments.get(task))} --accept-sink"
+                text = (
+                    f"table {refused.table}: {output.error}. The other tables wait, because the buffer may have rows "
+                    f"that the source has deleted since. To give them up and stop only this table, run `{command}`"
+                )
+                raise DeliveryFailed(text, _TABLE_REFUSED, blocked=True, sealed=output.sealed_error)
+            await self._call_buffer(buffer.update_log, delivery.key, seen_accepts=self._assignments[task][0].accepts)
+        delivery.faults[refused.table] = wire.StoppedTable(output.sealed_error)
 
     async def _store_letters(self, delivery: _Delivery, letters: list[DeadLetter], entries: list[Entry]) -> None:
         """Make the records that the sink has refused dead letters of the local task, and empty the list."""
@@ -430,7 +485,7 @@ class Forwarder:
         if failure.code == "schema-changed" and replayable:
             command = _format_run_command(self._assignments.get(key[0]))
             remedy = f"If the delivery stays blocked by what the buffer has, run `{command} --full-refresh` afterwards"
-            raise DeliveryFailed(f"{failure}. {remedy}", failure.code, blocked=True)
+            raise DeliveryFailed(f"{failure}. {remedy}", failure.code, blocked=True, sealed=failure.sealed)
         if not failure.code.startswith("sink-"):
             return False
         if self._has_accepted_sink(key[0], log):
@@ -509,7 +564,9 @@ def _add_refresh_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str
 def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
     cause = "The site has collected records before the task was changed, and its source cannot give them again"
     command = f"{_format_run_command(assigned)} --accept-sink"
-    return DeliveryFailed(f"{failure}. {cause}. To discard them, run `{command}`", failure.code, blocked=True)
+    return DeliveryFailed(
+        f"{failure}. {cause}. To discard them, run `{command}`", failure.code, blocked=True, sealed=failure.sealed
+    )
 
 
 def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:

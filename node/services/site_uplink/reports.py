@@ -14,9 +14,10 @@ import msgspec
 from collect_node.plugin import Source
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
-from collect_node.schema.tasks import NO_NODE, QUARANTINED, ErrorEntry, Task
+from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
 from node.execution.pipeline import rewinds
 from node.spec.units import format_duration
+from plugins.changes.stops import DELIVERY_CODE
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
@@ -25,6 +26,8 @@ _SETUP_CODES = frozenset({
 })  # fmt: skip
 _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""
+_SCHEMA_CODES = frozenset({"column", "key", "schema"})
+"""In the change stream of an SQL database, these errors have only the names of tables and columns."""
 _PHRASES = re.compile(
     r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"
     r"|changes may be lost|has no primary key|database is locked|file is not a database"
@@ -51,6 +54,7 @@ _CAUSES = {
     "schema-changed": "the schema of the source has changed",
     "source-changed": "the source has changed, so the task cannot continue from its position",
     "source-damaged": "the source is damaged",
+    "table": "a table is stopped or missing",
     "value": "a value cannot be read or converted",
 }
 
@@ -76,6 +80,28 @@ def redact_error(task: Task, code: str, text: str) -> str:
     return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
 
 
+def _describe_stopped_tables(task: Task) -> Iterator[str]:
+    """Leave out the tables that the main mesh has stopped itself."""
+    for table in task.changes.tables if task.changes else ():
+        if table.state == "stopped" and table.code != DELIVERY_CODE:
+            yield f"table {table.name} is stopped: {_redact_stop(task, table)}"
+
+
+def _redact_stop(task: Task, table: ChangeTable) -> str:
+    """Return the cause and the remedy, with the commands as they are given in the main mesh."""
+    reason = table.reason or ""
+    run = f"collect run {task.name}"
+    is_about_schema = table.code in _SCHEMA_CODES and task.spec["source"]["plugin"] in _LOG_SOURCES
+    if table.code and not is_about_schema:
+        reason = redact_error(task, table.code, reason)
+        reason = reason.replace(_format_command("why", task), _format_command("show", task))
+        reason = reason.replace("--full-refresh`", f"--full-refresh --stream {shlex.quote(table.name)}`")
+        if missing := re.search(r"there is no column (\w+)", reason):
+            reason = f"it has no column {missing[1]}, which the task names; restore the column, or change the task"
+    reason = reason.replace(f"{run} --tenant {task.tenant} --accept-new", f"{run} --accept-new")
+    return reason.replace(f"{run} --tenant {task.tenant}", f"{run} --site SITE")
+
+
 def _describe_held_names(task: Task) -> list[str]:
     """The names stay at the site, because the keys of a document may be data."""
     if task.run is None or not task.run.held_back:
@@ -99,6 +125,7 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         state=task.state,
         last_run=task.last_run or "",
         warnings=[*_describe_held_names(task), *_list_warnings(task)],
+        stopped=[*_describe_stopped_tables(task)],
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,
     )
@@ -121,9 +148,6 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
 
 def _list_warnings(task: Task) -> Iterator[str]:
     where = f"see {_format_command('show', task)} at the site"
-    for table in task.changes.tables if task.changes else ():
-        if table.state == "stopped":
-            yield f"the table {table.name} is no longer followed; {where}"
     if (run := task.run) is not None:
         yield from (f"the last run is unusual: {anomaly.cause}" for anomaly in run.anomalies)
         if count := sum(not rewinds.WARNING.match(text) for text in run.warnings):

@@ -1,7 +1,7 @@
 """Sends entries of the buffer to the main mesh in one session. See `node.remote.deliveries`."""
 
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Protocol
 
@@ -39,7 +39,11 @@ def build_begin(log: Log, run: wire.SiteRun) -> wire.Begin:
 
 
 async def iter_frames(
-    log: Log, entries: Sequence[Entry], excused: Sequence[tuple[int, int, int]], read_chunk: ReadChunk
+    log: Log,
+    entries: Sequence[Entry],
+    excused: Sequence[tuple[int, int, int]],
+    read_chunk: ReadChunk,
+    faults: Mapping[str, wire.StoppedTable] = {},
 ) -> AsyncIterator[bytes]:
     """Yield the bytes of a session. Small commits that follow each other may be stored as one."""
     after = log.head
@@ -50,7 +54,8 @@ async def iter_frames(
         if entry.run != run:
             begin = replace(build_begin(log, entry.run), after=after, excused=list(excused))
             begin = replace(begin, starts_run=entry.starts_run, starts_generation=entry.starts_generation)
-            yield encode_frame(begin if entry is entries[0] else replace(begin, accepts=False))
+            is_first = entry is entries[0]
+            yield encode_frame(replace(begin, faults=dict(faults)) if is_first else replace(begin, accepts=False))
         if entry.kind == "publish":
             yield encode_frame(wire.Publish(entry.id, entry.holds_back_deletes))
             run = None

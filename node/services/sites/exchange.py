@@ -42,7 +42,7 @@ from node.services.sites.directory import (
     require_caught_up,
 )
 from node.services.sites.records import MAX_SITES, SiteRecord
-from node.services.sites.sealed_errors import unseal_error
+from node.services.sites.sealed_errors import unseal_errors
 from node.services.sites.settings import MAX_URLS, URLS
 from node.services.sites.sightings import Sighting, Sightings, sanitize_report
 
@@ -150,7 +150,7 @@ class SiteExchange:
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
         if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
             for task in body.report.tasks:
-                unseal_error(task.backlog, self._host)
+                unseal_errors(task, self._host)
             seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
         self._sightings.add(seen)
         assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])

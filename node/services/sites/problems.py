@@ -61,6 +61,8 @@ def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterato
         yield "refused", f"the site refuses {name}: {report.error}"
     elif (report.error or report.state == "failed") and not task.paused and report.code != "buffer-full":
         yield "failing", f"{name} is failing: {report.error or 'the site gives no reason'}"
+    for text in report.stopped:
+        yield "failing", f"{name}: {text}"
     if task.dead_letters:
         remedy = f"remove the cause, then run `collect task retry {name} --dead-letters {options}`"
         yield "dead letters", f"{name} has {format_count(task.dead_letters, 'dead letter')} at the site; {remedy}"

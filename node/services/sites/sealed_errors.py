@@ -7,14 +7,15 @@ encrypted, and returns it with its reports. Any node can decrypt it, and none ha
 
 import contextlib
 import hashlib
+import itertools
 
 from msgspec.structs import replace
 
-from collect_node.schema.sites import Backlog
+from collect_node.schema.sites import TaskReport
 from node.remote.session_calls import SessionOutput
 from node.service import ServiceHost
 from node.services.sites.records import Authorities
-from node.services.sites.sightings import MAX_TEXT
+from node.services.sites.sightings import MAX_TEXT, MAX_WARNINGS
 from state.storage.cipher import Cipher, Undecryptable
 
 PLACEHOLDER = "the main mesh has not stored the records; `collect sites show` there has the reason"
@@ -35,11 +36,20 @@ def seal_error(output: SessionOutput, host: ServiceHost) -> SessionOutput:
     return replace(output, error=PLACEHOLDER, sealed_error=cipher.encrypt(padded).hex() if cipher else "")
 
 
-def unseal_error(backlog: Backlog, host: ServiceHost) -> None:
-    """Put the text of a sealed error in the place of its placeholder."""
-    sealed = backlog.sealed_error
+def unseal_errors(report: TaskReport, host: ServiceHost) -> None:
+    """Put the text of a sealed error in the place of its placeholder, and describe the tables that the sink stops."""
+    backlog = report.backlog
+    if text := _decrypt_error(backlog.sealed_error, host):
+        backlog.error = backlog.error.replace(PLACEHOLDER, text, 1)
+    for table, sealed in itertools.islice(backlog.stopped.items(), MAX_WARNINGS):
+        reason = _decrypt_error(sealed, host).rstrip(".") or "the sink cannot store it"
+        report.stopped.append(f"table {table} is stopped: {reason}; the site tries a new load by itself")
     backlog.sealed_error = ""
+    backlog.stopped = {}
+
+
+def _decrypt_error(sealed: str, host: ServiceHost) -> str:
     if sealed and (cipher := _build_cipher(host)):
         with contextlib.suppress(Undecryptable, ValueError):
-            text = cipher.decrypt(bytes.fromhex(sealed)).decode(errors="ignore").rstrip()
-            backlog.error = backlog.error.replace(PLACEHOLDER, text, 1)
+            return cipher.decrypt(bytes.fromhex(sealed)).decode(errors="ignore").rstrip()
+    return ""

@@ -123,7 +123,7 @@ def _describe_task(
         task.backlog_bytes = 0  # an idle change stream always has a few checkpoints in the buffer
     task.delivered_records = backlog.delivered_records
     task.dead_letters = report.dead_letters
-    task.error = insert_name("; ".join(filter(None, (report.error, backlog.error))), site.name) or None
+    task.error = insert_name("; ".join(filter(None, (report.error, backlog.error, *report.stopped))), site.name) or None
     task.blocked = backlog.blocked or report.state == "refused"
     task.warnings = [*report.warnings]
     if backlog.current_at is not None:
