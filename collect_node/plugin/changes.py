@@ -119,6 +119,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
         needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
         counter: None if nothing is written, as in a preview.
+        refuses_tables: A preview raises for a table that cannot be followed. A task that has begun only stops it.
 
     """
 
@@ -134,6 +135,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     interleaves_tables: bool = True
     needs_old_rows: bool = False
     counter: MirrorCounter | None = None
+    refuses_tables: bool = True
 
 
 class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):

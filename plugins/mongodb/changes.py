@@ -143,7 +143,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 entries = await self._list_entries(self.selects_table)
             followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
             problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}
-            if stopped := [f"collection {name}: {problem}" for name, problem in problems.items() if problem]:
+            stopped = [f"collection {name}: {problem}" for name, problem in problems.items() if problem]
+            if stopped and changes.refuses_tables:
                 raise Permanent("; ".join(stopped), code="table")
             if not entries:
                 raise Permanent(

@@ -122,7 +122,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 if (table := await read_definition(db, (self._database, name))) is not None:
                     keys[name] = [*table.described.primary_key] if table.described else []
                     if not changes.get_rules(name).skip:
-                        problems += [f"table {name}: {table.problem}"] * bool(table.problem)
+                        problems += [f"table {name}: {table.problem}"] * bool(table.problem and changes.refuses_tables)
                         warnings += [f"table {name}: {table.warning}"] * bool(table.warning)
             self._require_nothing(db, problems)
             await self.require_named_tables(db)

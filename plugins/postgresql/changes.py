@@ -169,7 +169,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             followed = [table for table in tables if not changes.get_rules(table.name).skip]
             problems = await self._slot.list_missing_settings(db, followed)
             is_listed = not self._slot.owns_publication and await self._slot.has_publication(db)
-            for table in followed:
+            for table in followed if changes.refuses_tables else ():
                 if problem := table.find_problem():
                     problems.append(f"table {table.name}: {problem}")
                 if is_listed and table.membership is None and table.is_safe_to_publish:

@@ -2,7 +2,7 @@
 
 A *case* is a task that is put together from parts, and a history of events. After each step, the sink must hold what a
 model in plain SQL says. The only other right outcomes are a refusal at submit, and a table that stops with its earlier
-rows intact. Both are right only where `outcomes` lists them.
+rows intact. Both are right only where `outcomes` lists them. The other tables of a change stream must go on.
 
 - `sources`, `sinks`, `transforms`: the plugins. A new one joins by a line in the table at the end of its module.
 - `cases`: the parts and their values. `plan`: the cases that cover every pair of values.

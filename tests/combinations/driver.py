@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from collect_node import Client, ProblemError
+from collect_node.schema.sites import SiteTask
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from tests.combinations.cases import Case
 from tests.combinations.mesh import Mesh, poll
@@ -51,6 +52,11 @@ def _list_transforms(case: Case) -> list[dict[str, Any]]:
     return steps
 
 
+def _has_stop(seen: SiteTask) -> bool:
+    """Check whether the main mesh has stopped a table or the whole delivery. The site tells of its own stops."""
+    return seen.blocked or "tries a new load" in (seen.error or "")
+
+
 class TaskDriver:
     """Edits go to the main node. Runs are started and watched on the node that collects, which may be the site."""
 
@@ -87,12 +93,13 @@ class TaskDriver:
         """Return the reason for which the task or one of its tables has stopped, or ""."""
         task = self.fetch_task()
         reasons = [stream.error for stream in task.streams if stream.state == "failed"]
-        reasons += [table.reason for table in (task.changes.tables if task.changes else ()) if table.state == "stopped"]
+        tables = task.changes.tables if task.changes else []
+        reasons += [table.reason for table in tables if table.state == "stopped"]
         if task.state in ("failed", "cancelled", "paused"):
             reasons.append(task.reason or task.state)
         if self._case.route == "site":
             assigned = self._main.get_site(SITE).tasks
-            reasons += [seen.error for seen in assigned if seen.name == self._name and seen.blocked]
+            reasons += [seen.error for seen in assigned if seen.name == self._name and _has_stop(seen)]
         return "; ".join(filter(None, reasons))
 
     def edit(self, **changes: Any) -> None:

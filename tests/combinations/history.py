@@ -15,9 +15,9 @@ from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver, build_spec
 from tests.combinations.mesh import Mesh, poll
 from tests.combinations.model import BAD_PRICE, Model
-from tests.combinations.outcomes import find_refusal, is_allowed_stop
+from tests.combinations.outcomes import find_refusal, has_neighbor, is_allowed_stop
 from tests.combinations.sinks import SinkTable
-from tests.combinations.sources import SOURCES, TABLE, Setup
+from tests.combinations.sources import NEIGHBOR, SOURCES, TABLE, Setup
 from tests.combinations.transforms import TRANSFORMS
 
 SECRET = "confidential"
@@ -59,6 +59,7 @@ class History:
         self._model = Model(case)
         self._stored = Rows()
         """What the sink held after the last step."""
+        self._neighbors = 0
         self._is_running = False
 
     # ---- the course of a history
@@ -122,6 +123,8 @@ class History:
         if case.scope == "many-tables":
             copies = [f"CREATE TABLE other{number} AS SELECT * FROM {TABLE}" for number in range(MIN_STREAMS)]
             self._source.apply_change(copies, [])
+        if has_neighbor(case):
+            self._add_neighbor_row()
         self._model.run()
         key = self._model.choose_key()
         if case.table == "user-table":
@@ -153,7 +156,34 @@ class History:
             self._model.db.execute("ROLLBACK TO run")
             self._model.cursor = cursor
         self._model.db.execute("RELEASE run")
+        if stop and has_neighbor(self.case):
+            self._check_neighbor()
         return not stop
+
+    def _add_neighbor_row(self) -> None:
+        self._neighbors += 1
+        number = self._neighbors
+        row = {"id": number, "code": f"n{number}", "qty": 15, "price": "1", "version": number}
+        self._source.add_neighbor_row(row | {"email": "a@b", "note": "n", "city": "Ulm"}, is_first=number == 1)
+
+    def _check_neighbor(self) -> None:
+        """A row that comes after the stop must arrive."""
+        self._add_neighbor_row()
+        self._task.start_run()
+
+        def has_arrived() -> bool:
+            with contextlib.suppress(Exception):  # the task may just be creating the table
+                return len(self._sink.read_rows(NEIGHBOR)) == self._neighbors
+            return False
+
+        assert poll(has_arrived), f"the other table stands still too: {self._task.find_stop()}"
+        if self.case.mode != "continuous":
+            self._task.wait_for_run()
+
+    def _wait_for_restart(self) -> None:
+        """A task that has gone on without a table loads it again by itself."""
+        if self.case.mode == "continuous" and has_neighbor(self.case):
+            poll(lambda: not self._task.find_stop())
 
     def _wait_for_outcome(self, expected: list[Record] | None) -> str:
         """Return the reason of an allowed stop, or "" if the sink has the rows. Without any, the table must stop."""
@@ -278,6 +308,7 @@ class History:
             self._run()
             self._check_secrecy()
         self._touch_rows()
+        self._wait_for_restart()
         assert self._run(), "the table stays stopped"
 
     def widen_column(self) -> None:

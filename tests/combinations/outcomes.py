@@ -90,6 +90,15 @@ def is_allowed_stop(case: Case, event: str, error: str) -> bool:
     return any(stop.event == event and stop.applies(case) and re.search(stop.message, error) for stop in STOPS)
 
 
+def has_neighbor(case: Case) -> bool:
+    """Check whether a table of the case may stop, and another table of its change stream must then go on.
+
+    The buffer of a site may hold rows that a mirror with deleted rows needs. Its delivery waits for the user instead.
+    """
+    waits = case.route == "site" and case.deleted_rows != "delete"
+    return case.follows_log and case.scope != "one-table" and not waits and any(stop.is_reached(case) for stop in STOPS)
+
+
 def ends_early(case: Case) -> bool:
     """Check whether the case is refused, or may stop in its first run."""
     return find_refusal(case) is not None or any(stop.event == "load" and stop.applies(case) for stop in STOPS)

@@ -7,7 +7,7 @@ import sqlite3
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,6 +19,8 @@ from collect_node.plugin import Record
 from tests.plugins.databases import ScratchDatabase
 
 TABLE = "items"
+NEIGHBOR = "neighbors"
+"""A second table of a change stream, which must go on while the first one is stopped."""
 COLUMNS = {
     "id": "integer NOT NULL",
     "code": "varchar(40) NOT NULL",
@@ -59,6 +61,10 @@ class SourceTable(ABC):
 
     @abstractmethod
     def rename_table(self, old: str, new: str) -> None: ...
+
+    def add_neighbor_row(self, row: Record, *, is_first: bool) -> None:
+        """Insert a row into `NEIGHBOR`. `is_first`: create that table first."""
+        raise NotImplementedError
 
     def widen_column(self, name: str) -> None:  # noqa: B027 -- most systems have one type of integer
         """Let an integer column hold 64 bits."""
@@ -136,6 +142,13 @@ class ServerTable(SourceTable):
     def rename_table(self, old: str, new: str) -> None:
         self._db.run(f"ALTER TABLE {old} RENAME TO {new}")
 
+    def add_neighbor_row(self, row: Record, *, is_first: bool) -> None:
+        if is_first:
+            self._db.run(_format_create(replace(self._setup, has_key=True)).replace(TABLE, NEIGHBOR))
+        if is_first and self._is_postgresql:
+            self._db.run(f"ALTER TABLE {NEIGHBOR} REPLICA IDENTITY FULL")
+        self._db.run(f"INSERT INTO {NEIGHBOR} ({', '.join(row)}) VALUES ({', '.join(map(repr, row.values()))})")
+
     def widen_column(self, name: str) -> None:
         action = f"ALTER {name} TYPE bigint" if self._is_postgresql else f"MODIFY {name} bigint"
         self._db.run(f"ALTER TABLE {TABLE} {action}")
@@ -195,6 +208,12 @@ class Collection(SourceTable):
                 elif row != before[key]:
                     removed = dict.fromkeys(before[key].keys() - row.keys(), 1)
                     collection.update_one({"_id": key}, {"$set": row, "$unset": removed})
+
+    def add_neighbor_row(self, row: Record, *, is_first: bool) -> None:
+        with self._open_database() as db:
+            if is_first:
+                db.create_collection(NEIGHBOR, changeStreamPreAndPostImages={"enabled": True})
+            db[NEIGHBOR].insert_one({"_id": row["id"], **row})
 
     def rename_table(self, old: str, new: str) -> None:
         self._name = new

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import re
 import shutil
 import sqlite3
 from collections.abc import AsyncIterator, Callable
@@ -347,6 +348,42 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     await shops.mesh.wait_for_report("north", task, is_restore_reported)
     change("north")
     await shops.wait_until_equal(read_copy, read_tills)
+
+
+async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, postgresql_logical: str) -> None:
+    till = ScratchDatabase(postgresql_logical)
+    warehouse = ScratchDatabase(postgresql_logical)
+    names = ("clients", "sales", "tags")
+    till.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, postcode int)" for name in names))
+    await shops.open_shop("lyon", till.url)
+    await shops.mesh.client.add_connection("stops", warehouse.url)
+    source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
+    sink = {"plugin": "sql", "connection": "stops", "table": "{stream}"}
+    task = await shops.submit("stops", sink, source=source, mode="incremental")
+
+    async def insert_and_compare(number: int, *compared: str) -> None:
+        def read_rows(base: ScratchDatabase) -> Rows:
+            return sorted((name, row["id"], str(row["postcode"])) for name in compared for row in base.read_table(name))
+
+        till.run(*(f"INSERT INTO {name} VALUES ({number}, '{number}')" for name in names))
+        await shops.wait_until_equal(lambda: read_rows(warehouse), lambda: read_rows(till))
+
+    await insert_and_compare(1, *names)
+    till.run(
+        "ALTER TABLE clients ALTER postcode TYPE text",
+        "INSERT INTO clients VALUES (9, 'A1')",
+        "ALTER TABLE tags DROP CONSTRAINT tags_pkey",
+    )
+    stops = r"(?=.*table clients is stopped: [^;]*postcode)(?=.*table tags is stopped: .*REPLICA IDENTITY)"
+    report = await shops.mesh.wait_for_report("lyon", task, lambda at: re.match(stops, at.error or ""))
+    await insert_and_compare(2, "sales")
+    assert not report.blocked
+    assert [row["id"] for row in warehouse.read_table("clients")] == [1]
+
+    warehouse.run("ALTER TABLE clients ALTER postcode TYPE text")
+    till.run("ALTER TABLE tags ADD PRIMARY KEY (id)")
+    await insert_and_compare(3, *names)
+    await shops.mesh.wait_for_report("lyon", task, lambda at: not at.error)
 
 
 async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops, postgresql_logical: str) -> None:

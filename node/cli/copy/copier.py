@@ -32,7 +32,7 @@ from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
-from node.core.change_view import collect_mirror_counts
+from node.core.change_view import collect_mirror_counts, find_change_position
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.past import hash_request
@@ -173,6 +173,8 @@ class Copier:
         return {name: count.rows for name, count in collect_mirror_counts(reader.live_task).items()}
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
+        reader = self._node.find_task()
+        call = msgspec.structs.replace(call, has_begun=bool(reader and find_change_position(reader.live_task)))
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self._node.inspect_task(call)
             if report.state == "done":

@@ -1,11 +1,12 @@
 """Looks at both ends of a task before it runs: which streams the source has, and what their destinations hold."""
 
 import contextlib
+from collections.abc import Iterator
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import FollowsLog, Permanent, RoutesChanges, Source, Verifiable
+from collect_node.plugin import FollowsLog, Permanent, RoutesChanges, Source, TableError, Verifiable, blame_table
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.job_calls import JobCall
@@ -79,6 +80,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
         mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
+        has_begun: The task has followed its log before, so a table that cannot be followed is no error.
 
     """
 
@@ -89,6 +91,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     streams: list[StreamPlan] = []
     copied_rows: dict[str, int | None] = {}
     mirrored_rows: dict[str, int] = {}
+    has_begun: bool = False
 
 
 class TaskInspector:
@@ -97,6 +100,7 @@ class TaskInspector:
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
         self._call = InspectJob.from_job(plugins.job)
+        self._faults: list[TableError] = []
         self.step = f"source {plugins.source}"
 
     async def inspect(self) -> Inspection:
@@ -118,11 +122,23 @@ class TaskInspector:
         inspected = []
         for stream in streams:
             name = stream.stream_name
-            sinks = known.get(name) or [
-                await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))
-            ]
-            inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
+            with self._skip_faulty_table(name):
+                sinks = known.get(name) or [
+                    await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))
+                ]
+                inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
+        if self._faults and not inspected:
+            raise self._faults[0]
         return Inspection(inspected, [*self._plugins.notices.warnings])
+
+    @contextlib.contextmanager
+    def _skip_faulty_table(self, name: str) -> Iterator[None]:
+        """Leave out a table whose destination cannot be opened. The run meets the same error, and reports it."""
+        try:
+            with blame_table(name):
+                yield
+        except TableError as error:
+            self._faults.append(error)
 
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
@@ -131,15 +147,16 @@ class TaskInspector:
             return {}
         self.step = f"sink {self._plugins.spec.sink[0]['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
-            sinks = []
+            sinks = {}
             for stream in streams:
-                sinks.append(await stream.create_sink(0))
-                stack.push_async_callback(sinks[-1].shutdown)
+                with self._skip_faulty_table(stream.stream_name):
+                    sinks[stream] = await stream.create_sink(0)
+                    stack.push_async_callback(sinks[stream].shutdown)
             tables = await sink_class.inspect_sinks(
-                self._plugins.job.key.task, sinks, lambda content: bool(self._get_fingerprint(content))
+                self._plugins.job.key.task, [*sinks.values()], lambda content: bool(self._get_fingerprint(content))
             )
         inspected = {}
-        for stream, table in zip(streams, tables, strict=True):
+        for stream, table in zip(sinks, tables, strict=True):
             if table is not None:
                 is_edited = table.fingerprint not in ("", self._get_fingerprint(table.content))
                 inspected[stream.stream_name] = [_describe_sink(stream, 0, table.content, is_edited=is_edited)]
@@ -167,6 +184,7 @@ class TaskInspector:
         plugins = self._plugins
         source = await self._plugins.create_source()
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
+        changes = replace(changes, refuses_tables=not self._call.has_begun)
         try:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins, source)]
@@ -183,11 +201,14 @@ class TaskInspector:
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             narrowed = plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec)))
-            own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
-            history = own.content.history if is_folder else shared.content.history
-            sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
-            sink.is_edited |= name in grown
-            streams.append(InspectedStream(name=name, sinks=[sink]))
+            with self._skip_faulty_table(name):
+                own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
+                history = own.content.history if is_folder else shared.content.history
+                sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
+                sink.is_edited |= name in grown
+                streams.append(InspectedStream(name=name, sinks=[sink]))
+        if self._faults and not streams:
+            raise self._faults[0]
         return Inspection(streams, warnings)
 
     async def _list_streams(self, source: Source) -> list[JobPlugins]:

@@ -65,7 +65,7 @@ class _NameSearch:
 
     def _build_change_context(self) -> ChangeContext:
         source = self._plugins.registry.get_source(self._plugins.source)
-        return self._plugins.build_collect_context(source, None).changes
+        return replace(self._plugins.build_collect_context(source, None).changes, refuses_tables=False)
 
     def has_bound_all(self) -> bool:
         """Check whether an earlier job has bound every name, so that the tables need not be listed."""

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import query_file
 
 MAX_STATEMENTS = 10
 """For one more small table, in the source and the sink together."""
@@ -110,3 +111,12 @@ def test_one_more_small_table_takes_few_statements(postgresql: str) -> None:
     """Fifty more tables are one more group."""
     for few, many in zip(count_statements(postgresql, 10), count_statements(postgresql, 60), strict=True):
         assert (many - few) / 50 <= MAX_STATEMENTS
+
+
+def test_a_name_that_the_sink_cannot_hold_fails_only_its_table(postgresql: str) -> None:
+    names = ["x" * 70, "two\nlines", "pg_fine", *(f"t{number}" for number in range(10))]
+    query_file(Path("shop.db"), "".join(f'CREATE TABLE "{name}" AS SELECT 1 AS id;' for name in names))
+    copy = create_database(postgresql)
+    result = run_copy("shop.db", copy)
+    assert (result.returncode, result.stderr.count("failed: ")) == (1, 2), result.stderr
+    assert run_psql(copy, "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == [str(len(names) - 2)]

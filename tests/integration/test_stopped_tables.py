@@ -1,0 +1,94 @@
+"""One table's fault stops one table of a change stream. A plain SELECT on both sides is the oracle."""
+
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from collect_node import RunFailed
+from tests.integration.test_postgresql_changes import Replication, count_rows, start_replication
+from tests.scenarios.mesh import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+TABLES = ("checked", "dropped", "healthy", "named", "viewed", "widened")
+CREATE = "CREATE TABLE {0} (id int PRIMARY KEY, note varchar(9), email text); INSERT INTO {0} VALUES (1, 'a', 'b');"
+STAGING = "SELECT count(*) FROM _collect._collect_tables WHERE staging <> ''"
+
+
+@pytest.fixture
+async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(postgresql_logical, tmp_path) as replication:
+        yield replication
+
+
+def insert_rows(number: int) -> str:
+    return "".join(f"INSERT INTO {name} VALUES ({number}, 'n'), ({-number}, 'n');" for name in TABLES)
+
+
+async def read_stops(task: Replication) -> dict[str, str]:
+    changes = (await task.client.get_task("follow")).changes
+    assert changes is not None
+    return {table.name: table.reason or "" for table in changes.tables if table.state == "stopped"}
+
+
+async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) -> None:
+    def read_copies() -> list[object]:
+        return [count_rows(task.sink, "SELECT t::text FROM {} AS t", name) for name in ("checked", "named", "viewed")]
+
+    required = {"named": {"transform": [{"plugin": "fields", "where": "id <> 0 OR email IS NULL"}]}}
+    await task.run_task("".join(map(CREATE.format, TABLES)), streams=required, errors={"max": 1})
+    before = read_copies()
+    task.sink.run(
+        "CREATE VIEW report AS SELECT note FROM viewed",
+        "ALTER TABLE checked ADD CHECK (id = 1)",
+        "DROP TABLE dropped",
+    )
+    migration = (
+        "ALTER TABLE viewed ALTER note TYPE varchar(80); ALTER TABLE widened ALTER note TYPE varchar(80);"
+        "ALTER TABLE named RENAME email TO mail;"
+    )
+    with pytest.raises(RunFailed, match="is stopped"):
+        await task.run_task(migration + insert_rows(2))
+    [[written]] = map(dict.values, task.source.fetch_rows("SELECT pg_current_wal_lsn()::text"))
+    staged = task.sink.fetch_rows(STAGING)
+    with pytest.raises(RunFailed, match="is stopped"):
+        await task.run_task(insert_rows(3))
+    stops = await read_stops(task)
+    assert sorted(task.list_differences()) == sorted(stops) == ["checked", "dropped", "named", "viewed"]
+    assert read_copies() == before
+    assert re.search(r"note.*drop the view", stops["viewed"])
+    assert re.search(r"'email'.*mail", stops["named"])
+    assert "checked_id_check" in stops["checked"]
+    assert "`collect run follow --full-refresh --stream dropped`" in stops["dropped"]
+    assert task.sink.fetch_rows(STAGING)[0]["count"] <= max(staged[0]["count"], 3), "failed loads pile up"
+
+    async def has_released_log() -> bool:
+        slots = "SELECT 1 FROM pg_replication_slots WHERE database = current_database()"
+        return bool(task.source.fetch_rows(f"{slots} AND confirmed_flush_lsn >= '{written}'"))
+
+    await wait_until(has_released_log, "the slot passes the changes of the stopped tables")
+
+    task.sink.run("DROP VIEW report", "ALTER TABLE checked DROP CONSTRAINT checked_id_check")
+    with pytest.raises(RunFailed, match="table dropped is stopped"):
+        await task.run_task("ALTER TABLE named RENAME mail TO email")
+    assert task.list_differences() == [*await read_stops(task)] == ["dropped"]
+    await task.client.run("follow", full_refresh=True, streams=["dropped"], yes=True, timeout=120)
+    assert (task.list_differences(), await read_stops(task)) == ([], {})
+    assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
+
+
+async def test_a_fault_of_the_whole_sink_stops_no_table(task: Replication) -> None:
+    await task.run_task("".join(map(CREATE.format, TABLES)))
+    task.sink.run(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'closed'; END$$",
+        "CREATE TRIGGER closed BEFORE UPDATE ON _collect._collect_positions EXECUTE FUNCTION refuse()",
+    )
+    with pytest.raises(RunFailed, match="closed"):
+        await task.run_task("INSERT INTO healthy VALUES (7)")
+    assert await read_stops(task) == {}
+    task.sink.run("DROP FUNCTION refuse CASCADE")
+    await task.run_task(insert_rows(2))
+    run = (await task.client.get_task("follow")).run
+    assert run is not None
+    assert (task.list_differences(), run.records.written) == ([], 1 + 2 * len(TABLES))
