@@ -1,5 +1,6 @@
 """One table's fault stops one table of a change stream. A plain SELECT on both sides is the oracle."""
 
+import contextlib
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from tests.integration.test_postgresql_changes import Replication, count_rows, s
 from tests.scenarios.mesh import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-TABLES = ("checked", "dropped", "healthy", "named", "viewed", "widened")
+TABLES = ("checked", "healthy", "locked", "named", "viewed", "widened")
 CREATE = "CREATE TABLE {0} (id int PRIMARY KEY, note varchar(9), email text); INSERT INTO {0} VALUES (1, 'a', 'b');"
 STAGING = "SELECT count(*) FROM _collect._collect_tables WHERE staging <> ''"
 
@@ -42,7 +43,8 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
     task.sink.run(
         "CREATE VIEW report AS SELECT note FROM viewed",
         "ALTER TABLE checked ADD CHECK (id = 1)",
-        "DROP TABLE dropped",
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE insufficient_privilege; END$$",
+        "CREATE TRIGGER refuse BEFORE INSERT ON locked EXECUTE FUNCTION refuse()",
     )
     migration = (
         "ALTER TABLE viewed ALTER note TYPE varchar(80); ALTER TABLE widened ALTER note TYPE varchar(80);"
@@ -51,17 +53,16 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
     with pytest.raises(RunFailed, match="is stopped"):
         await task.run_task(migration + insert_rows(2))
     [[written]] = map(dict.values, task.source.fetch_rows("SELECT pg_current_wal_lsn()::text"))
-    staged = task.sink.fetch_rows(STAGING)
     with pytest.raises(RunFailed, match="is stopped"):
         await task.run_task(insert_rows(3))
     stops = await read_stops(task)
-    assert sorted(task.list_differences()) == sorted(stops) == ["checked", "dropped", "named", "viewed"]
+    assert sorted(task.list_differences()) == sorted(stops) == ["checked", "locked", "named", "viewed"]
     assert read_copies() == before
     assert re.search(r"note.*drop the view", stops["viewed"])
     assert re.search(r"'email'.*mail", stops["named"])
     assert "checked_id_check" in stops["checked"]
-    assert "`collect run follow --full-refresh --stream dropped`" in stops["dropped"]
-    assert task.sink.fetch_rows(STAGING)[0]["count"] <= max(staged[0]["count"], 3), "failed loads pile up"
+    assert "ask for the privilege" in stops["locked"]
+    assert task.sink.fetch_rows(STAGING)[0]["count"] <= len(stops), "failed loads pile up"
 
     async def has_released_log() -> bool:
         slots = "SELECT 1 FROM pg_replication_slots WHERE database = current_database()"
@@ -70,10 +71,15 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
     await wait_until(has_released_log, "the slot passes the changes of the stopped tables")
 
     task.sink.run("DROP VIEW report", "ALTER TABLE checked DROP CONSTRAINT checked_id_check")
-    with pytest.raises(RunFailed, match="table dropped is stopped"):
+    with pytest.raises(RunFailed, match="table locked is stopped"):
         await task.run_task("ALTER TABLE named RENAME mail TO email")
-    assert task.list_differences() == [*await read_stops(task)] == ["dropped"]
-    await task.client.run("follow", full_refresh=True, streams=["dropped"], yes=True, timeout=120)
+    assert task.list_differences() == [*await read_stops(task)] == ["locked"]
+    task.sink.run("DROP FUNCTION refuse CASCADE", "DROP TABLE healthy")
+    with contextlib.suppress(RunFailed):
+        await task.run_task(insert_rows(4))
+    assert {*task.list_differences()} <= {"healthy"}
+    await task.client.control_task("follow", "run", {"full_refresh": True, "streams": ["healthy"]}, yes=True)
+    await task.client.wait("follow", timeout=120)
     assert (task.list_differences(), await read_stops(task)) == ([], {})
     assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
 

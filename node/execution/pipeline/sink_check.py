@@ -28,7 +28,9 @@ from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
+from node.execution.host.change_rules import holds_mirror
 from node.execution.host.plugins import JobPlugins
+from node.spec.streams import has_several_streams
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -250,7 +252,7 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
     has_leftovers = False
     own = identity is None or identity.belongs_to_task(past) or past.accept_sink
     if job.mode != "full" and own and history.run and history.generation == job.generation:
-        missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
+        missing = await _find_missing_records(plugins, sink, task, accept=past.accept_sink or spec.expect.consumed)
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
@@ -263,6 +265,27 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
         deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replayable,
         replayable=plugins.replayable,
     )
+
+
+async def _find_missing_records(plugins: JobPlugins, sink: Verifiable, task: str, *, accept: bool) -> str:
+    """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
+    spec = plugins.spec
+    source = plugins.registry.get_source(plugins.source)
+    if not (plugins.follows_log and holds_mirror(spec, plugins.registry) and has_several_streams(spec, source)):
+        return await sink.verify_published(task, accept=accept)
+    try:
+        missing = await sink.verify_published(task, accept=accept)
+    except Permanent as error:
+        if error.code != "permission":  # that table stops with its next change
+            raise
+        return ""
+    if missing:
+        command = plugins.format_run_command("--full-refresh", "TABLE")
+        text = f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
+        plugins.warn(text)
+        if plugins.job.key.kind != "publish":
+            await plugins.raise_alert(text, critical=True)
+    return ""
 
 
 def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:

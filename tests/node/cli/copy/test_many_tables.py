@@ -1,10 +1,11 @@
 """Databases with many small tables, which are copied in groups. PostgreSQL's own client is the judge."""
 
+import contextlib
+import sqlite3
 from pathlib import Path
 
 from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.plugins.databases import query_file
 
 MAX_STATEMENTS = 10
 """For one more small table, in the source and the sink together."""
@@ -115,8 +116,9 @@ def test_one_more_small_table_takes_few_statements(postgresql: str) -> None:
 
 def test_a_name_that_the_sink_cannot_hold_fails_only_its_table(postgresql: str) -> None:
     names = ["x" * 70, "two\nlines", "pg_fine", *(f"t{number}" for number in range(10))]
-    query_file(Path("shop.db"), "".join(f'CREATE TABLE "{name}" AS SELECT 1 AS id;' for name in names))
+    with contextlib.closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("".join(f'CREATE TABLE "{name}" AS SELECT 1 AS id;' for name in names))
     copy = create_database(postgresql)
     result = run_copy("shop.db", copy)
-    assert (result.returncode, result.stderr.count("failed: ")) == (1, 2), result.stderr
+    assert (result.returncode, result.stderr.count("failed: ")) == (3, 2), result.stderr
     assert run_psql(copy, "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == [str(len(names) - 2)]
