@@ -6,7 +6,7 @@ objects that the destination lacks, and the columns that it stores as another ty
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -33,6 +33,9 @@ _PLAIN_TYPE = re.compile(r"(tiny|medium|long|n?var|n|bp)?(char|text|[bc]lob|bina
 """The native types of text and bytes that mean nothing more. Others, such as `inet`, have their own operators."""
 _SPECIAL_NUMBERS = ("money", "year", "bit")
 _ARGUMENTS = re.compile(r"\(.*\)| COLLATE .*", re.DOTALL)
+_FIELD_NAMES = re.compile(r" <(.*)>", re.DOTALL)
+"""In the declaration of a composite type of PostgreSQL."""
+LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
 
 
 class DatabaseObject(NamedTuple):
@@ -120,6 +123,31 @@ def is_type_replaced(field: Field, column: Field) -> bool:
     if field.native is None or field.native[0] == "sqlite" or own == _name_type(column).lower().rstrip("[]"):
         return False
     return own in _SPECIAL_NUMBERS or (family[-1] in ("text", "binary") and not _PLAIN_TYPE.fullmatch(own))
+
+
+def may_be_composite(column: Field) -> bool:
+    """Check whether a column may have a composite type of PostgreSQL, whose values are read as text."""
+    is_text = _find_family(column.type)[-1] == "text" and column.native is not None and column.native[0] == "postgresql"
+    return is_text and not _PLAIN_TYPE.fullmatch(_name_type(column).rstrip("[]"))
+
+
+def explain_other_fields(source: Sequence[Field], stored: Sequence[Field]) -> dict[str, str]:
+    """Describe the `stored` columns whose composite types have other fields than in the source, or another order.
+
+    Both are from `Definitions`. A column that a transform has renamed may match any column of the source.
+    """
+    given = {field.name: _get_field_names(field) for field in source}
+    reasons = {}
+    for column in stored:
+        candidates = [given[column.name]] if column.name in given else given.values()
+        if (names := _get_field_names(column)) and names not in candidates:
+            reasons[column.name] = f"its fields in the sink ({names}) are not those of the source, in that order"
+    return reasons
+
+
+def _get_field_names(column: Field) -> str:
+    match = _FIELD_NAMES.search(column.native[1]) if column.native else None
+    return match[1] if match else ""
 
 
 def _find_family(own: Type) -> tuple[str, ...]:

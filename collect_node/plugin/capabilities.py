@@ -132,8 +132,12 @@ class Comparable(Capability):
         )
 
     async def count_copy(self, copy: CopyContext) -> int | None:
-        """Count the rows of a copy without reading them. None: they must be read."""
+        """Count the rows of a copy without reading them; for a site, only its own. None: they must be read."""
         return None
+
+    async def was_erased(self, copy: CopyContext) -> bool:
+        """Check whether `Erasable.erase_records` has ever deleted most rows of a copy. An empty one is then no loss."""
+        return False
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:
         """Return a short text that changes whenever rows of the destination are added, updated or deleted; "" for none.

@@ -16,7 +16,7 @@ a history: all records in order, and a record with `_change` "truncate" or "relo
 records of a history also have `_table`, and `_sequence`, a number that rises from each record to the next.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -43,6 +43,7 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         continues: The next batch belongs to the same commit.
         is_page: The records were read from the table, not from the log.
         key: With `ChangeContext.needs_old_rows`: the key of the table in the source. The schema of a history has none.
+        dropped: In a checkpoint: the streams whose tables the source no longer has.
         old_rows_remedy: With `needs_old_rows`: how to make the log hold whole old rows; "" if it does.
 
     """
@@ -54,6 +55,7 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_page: bool = False
     key: tuple[str, ...] = ()
     old_rows_remedy: str = ""
+    dropped: tuple[str, ...] = ()
 
 
 class TableRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,7 +92,10 @@ class RowCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class MirrorCounter(Protocol):
-    """The part of the node that keeps `TableState.count`. Each method gets the states of all tables, by name."""
+    """The part of the node that counts the rows of mirrors. Each method gets the states of all tables, by name.
+
+    The sink must have committed the last checkpoint, because the counts are compared with it.
+    """
 
     def update_counts(self, tables: Mapping[str, "TableState"]) -> None:
         """Add the changes that were written since the last call. Call it before each checkpoint."""
@@ -98,8 +103,13 @@ class MirrorCounter(Protocol):
     async def count_new_copies(self, tables: Mapping[str, "TableState"], *, is_loaded: bool) -> None:
         """Count the live copies that have no count. Call it after a commit. `is_loaded`: they have all rows."""
 
-    async def explain_added_rows(self, tables: Mapping[str, "TableState"], table: str) -> str:
-        """Say why a load must not replace the copy of a table unasked; "" if it may. Call it after a commit."""
+    async def explain_added_rows(
+        self, tables: Mapping[str, "TableState"], table: str, *, truncates: bool = False
+    ) -> str:
+        """Say why a load, or a TRUNCATE, must not delete the rows of a table's copy unasked; "" if it may."""
+
+    async def find_emptied_copies(self, tables: Mapping[str, "TableState"], names: Collection[str]) -> list[str]:
+        """Return those of the named tables whose copies somebody else has emptied or dropped."""
 
 
 class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,6 +188,8 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         waits: It stays stopped until the user asks for a new load, or its definition or its rules change.
         records: The rows and changes that were read since its last load began.
         count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
+        min_rows: The rows that the last count has found in its mirror, less those that the task has deleted since.
+        writes: The changes and loads that its mirror has got since that count.
 
     """
 
@@ -194,6 +206,14 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     waits: bool = False
     records: int = 0
     count: RowCount | None = None
+    min_rows: int = 0
+    writes: int = 0
+
+    def forget_counts(self) -> None:
+        """Note that a load has replaced the rows of the mirror."""
+        self.count = None
+        self.min_rows = 0
+        self.writes = 1
 
     @property
     def shown_status(self) -> str:

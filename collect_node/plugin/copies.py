@@ -32,6 +32,7 @@ class CopyContext(msgspec.Struct, frozen=True, kw_only=True):
         key: The fields that identify a record; empty if there are none.
         mode: "upsert", "replace" if each run replaces the earlier ones, or "append" if it adds to them.
         changes: The source `captures_changes`. Unless the mode is "upsert", the destination then holds a history.
+        count_limit: `count_copy` may stop when it has counted this many rows.
 
     """
 
@@ -40,6 +41,7 @@ class CopyContext(msgspec.Struct, frozen=True, kw_only=True):
     key: Sequence[str] = ()
     mode: str = "replace"
     changes: bool = False
+    count_limit: int | None = None
 
 
 class RowSelection(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from collect_node.plugin.changes import TableState
 from node.core.protocol.jobs import DeadLetter
 from node.remote.session_calls import SessionOutput
 from plugins.encoding.encoded import EncodedBatch
@@ -111,6 +112,8 @@ class Head(msgspec.Struct, kw_only=True):
 
     `sequence`: counts the commits. `records`, `refused`: those of the run so far that the sink has stored, and that it
     has refused. `stopped`: the tables whose changes are left out.
+    `mirrors`: the counts of the site's rows in each mirror. `checked_at`: when the mirrors were last checked for having
+    been emptied, in seconds since the epoch.
     """
 
     id: str = ""
@@ -121,6 +124,8 @@ class Head(msgspec.Struct, kw_only=True):
     state: bytes = b""
     refused: int = 0
     stopped: dict[str, StoppedTable] = {}
+    mirrors: dict[str, TableState] = {}
+    checked_at: float = 0
 
 
 class Committed(msgspec.Struct, tag=11, array_like=True):

@@ -54,6 +54,11 @@ def check_streams(
             ):
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
                 problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
+            elif several and source.captures_changes and _mixes_mirrors(table, sink):
+                remedy = f'put {streams.PLACEHOLDER} into the name of its table, or keep a history with mode = "append"'
+                problems.add(
+                    pointer, "would mirror several tables in one, so that each load deletes the others", remedy=remedy
+                )
             elif not separate and not label:
                 _check_unnamed_stream(table, sink, pointer, problems, combined=several)
     for name, rule in spec.streams.items() if separate else ():
@@ -71,6 +76,11 @@ def check_streams(
             )
     if source.captures_changes and not problems.items:
         _check_time_filters(spec, plugins, problems)
+
+
+def _mixes_mirrors(table: PluginTable, sink: SinkTraits) -> bool:
+    is_mirror = sink.mirrors_changes and table.get("mode", "upsert") == "upsert"
+    return is_mirror and not (sink.separates_streams or streams.has_placeholder(table))
 
 
 def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:

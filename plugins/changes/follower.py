@@ -63,6 +63,8 @@ IDLE_COMMIT_SECONDS = 10.0
 POLL_SECONDS = 2.0
 POLL_SHARE = 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
+COPY_CHECK_SECONDS = 10.0
+"""How often the mirrors are checked for having been emptied, within the same share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
@@ -99,6 +101,7 @@ class LogFollower:
         self._behind_since: float | None = None
         self._latest_end: Any = None
         self._poll_at = self._committed_at = 0.0
+        self._check_copies_at = 0.0
         self._parts = 0
         self._is_numbered = not self._task.mirrors
         self._changed_at = time.monotonic()
@@ -128,11 +131,15 @@ class LogFollower:
             yield True
             await self._count_new_copies()
             while True:
+                if not self._in_transaction and time.monotonic() >= self._check_copies_at:
+                    await self._check_all_copies()
                 await self._read_window()
                 if self._in_transaction:
                     yield False
                     continue
                 await self._stop_dropped_tables()
+                if self._is_idle():
+                    await self._check_written_copies()
                 is_idle = self._is_idle()
                 finished = await self._loads.list_finished_tables(self._position.log)
                 if is_idle or finished or self._loads.failures or time.monotonic() >= self._poll_at:
@@ -145,6 +152,7 @@ class LogFollower:
                     yield True
                     self._stops.record_swaps()
                     await self._count_new_copies(is_loaded=True)
+                    await self._check_written_copies()
                 if is_idle:
                     return
         finally:
@@ -282,8 +290,8 @@ class LogFollower:
         elif isinstance(event, Truncate | Reload) and (state := self._position.tables.get(event.table)):
             if isinstance(event, Truncate):
                 self._seen[event.table] += 1
-                for load in () if self._was_delivered(event.table) else self._list_targets(state):
-                    self._add_action(event.table, "truncate", load)
+                if not self._was_delivered(event.table):
+                    await self._truncate_table(event.table, state)
             elif event.table in self._dropped:
                 await self._stop_table(event.table, "dropped", _DROPPED_EARLY)
             elif state.load and state.ranges is None:
@@ -291,6 +299,12 @@ class LogFollower:
             elif not state.status:
                 self._poll_at = 0
                 await self._begin_load(event, _create_load_id())
+
+    async def _truncate_table(self, name: str, state: TableState) -> None:
+        if state.live and (problem := await self._explain_added_rows(name, truncates=True)):
+            await self._stop_table(name, "stopped", problem)
+        for load in self._list_targets(state):
+            self._add_action(name, "truncate", load)
 
     async def _complete_rows(self, batch: Batch) -> None:
         """Read the values that the log omits from the table, where the sink does not have them.
@@ -517,12 +531,30 @@ class LogFollower:
             is_loaded = is_loaded or self._source.options.initial_snapshot
             await self._task.counter.count_new_copies(self._position.tables, is_loaded=is_loaded)
 
-    async def _explain_added_rows(self, name: str) -> str:
+    async def _check_all_copies(self) -> None:
+        began = time.monotonic()
+        await self._reload_emptied_copies([*self._position.tables])
+        self._check_copies_at = time.monotonic() + max(COPY_CHECK_SECONDS, (time.monotonic() - began) / POLL_SHARE)
+
+    async def _check_written_copies(self) -> None:
+        """Count the mirrors that have got their first rows, so that the next run knows that they are not empty."""
+        tables = self._position.tables
+        await self._reload_emptied_copies([name for name, state in tables.items() if not state.min_rows])
+
+    async def _reload_emptied_copies(self, names: Sequence[str]) -> None:
+        tables = self._position.tables
+        names = [name for name in names if tables[name].live and not (tables[name].load or name in self._dropped)]
+        if self._task.counter is not None:
+            load = _create_load_id()
+            for name in await self._task.counter.find_emptied_copies(tables, names):
+                await self._begin_load(Reload(name, "somebody has emptied or dropped its copy"), load)
+
+    async def _explain_added_rows(self, name: str, *, truncates: bool = False) -> str:
         """A load that the user has asked for may delete them, because that request needed a confirmation."""
         tables = self._position.tables
         if self._task.counter is None or tables[name].refreshes:
             return ""
-        return await self._task.counter.explain_added_rows(tables, name)
+        return await self._task.counter.explain_added_rows(tables, name, truncates=truncates)
 
     async def _stop_edited_tables(self, finished: Sequence[str]) -> None:
         """Stop the tables whose loads would delete rows that others have added to their copies."""
@@ -543,7 +575,7 @@ class LogFollower:
             state.live = True
             state.load = ""
             state.refreshes = False
-            state.count = None
+            state.forget_counts()
             state.ranges = None
             state.reason = ""
             state.code = ""
@@ -619,7 +651,9 @@ class LogFollower:
             self._is_dirty = False
             self._urgent = False
         if has_changes or self.needs_commit:
-            checkpoint = Batch("", [], None, None, change=ChangeStep(continues=False))
+            dropped = (name for name, state in self._position.tables.items() if state.status == "dropped")
+            step = ChangeStep(continues=False, dropped=tuple(self._source.options.stream or name for name in dropped))
+            checkpoint = Batch("", [], None, None, change=step)
             yield self._chain_batch(checkpoint, self._build_checkpoint())
 
     def _chain_batch(self, batch: Batch, end: Any) -> Batch:

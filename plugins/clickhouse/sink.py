@@ -34,6 +34,7 @@ from collect_node.plugin import (
     parse_type,
 )
 from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.errors import DestinationNames
@@ -48,7 +49,7 @@ from collect_node.plugin.tables import (
     find_unsupported_deletes,
 )
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
-from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name
+from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, StagedRows, State, StateStore, Transfer
@@ -490,7 +491,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         if stored is None:
             return 0
         is_exact = stored.name != name or stored.engine == "MergeTree"  # merges change the rows of other engines
-        return await self._db.count_rows(quote_name(name)) if is_exact else None
+        where = f" WHERE {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
+        limit = f" LIMIT {copy.count_limit:d}" if copy.count_limit else ""
+        rows = f"(SELECT 1 FROM {quote_name(name)}{where}{limit})"  # noqa: S608 -- quoted
+        return await self._db.count_rows(rows) if is_exact else None
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Commit newer versions of the rows. The positions stay as they are."""

@@ -42,6 +42,20 @@ def read_live_rows(
             yield live.drop_columns([*added])
 
 
+def count_live_rows(table: LakeTable[Any], copy: CopyContext) -> int:
+    """Count the rows that are not marked as deleted. Files are read only if the table has a column for such marks."""
+    if (snapshot := table.load_own()) is None:
+        return 0
+    if snapshot.schema.index_fields().keys().isdisjoint((DELETED_AT, CHANGE)):
+        return snapshot.rows
+    count = 0
+    for rows in read_live_rows(table, snapshot, copy, RowSelection()):
+        count += len(rows)
+        if copy.count_limit is not None and count >= copy.count_limit:
+            break
+    return count
+
+
 def compute_fingerprint(table: LakeTable[Any], previous: str) -> str:
     """Name the version and digest its files. Rows are read only if the files have changed, as after a compaction."""
     if (snapshot := table.load()) is None:

@@ -515,11 +515,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         while (rows := await self._run(next, tables, None)) is not None:
             yield Batch(copy.stream, Columns(rows), None, None)
 
-    async def count_copy(self, copy: CopyContext) -> int | None:
-        snapshot = await self._run((await self._open_copy(copy)).load)
-        if snapshot is None:
-            return 0
-        return snapshot.rows if snapshot.schema.index_fields().keys().isdisjoint((DELETED_AT, CHANGE)) else None
+    async def count_copy(self, copy: CopyContext) -> int:
+        from plugins.lakes.copies import count_live_rows
+
+        return await self._run(count_live_rows, await self._open_copy(copy), copy)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         from plugins.lakes.copies import repair_rows

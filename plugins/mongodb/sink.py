@@ -311,7 +311,13 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def count_copy(self, copy: CopyContext) -> int:
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
-            return await collection.target.count_documents(collection.live)
+            own = {**collection.live, **sites.match_site(self.context.site)}
+            limit: dict[str, Any] = {"limit": copy.count_limit} if copy.count_limit else {}
+            return await collection.target.count_documents(own, **limit)
+
+    async def was_erased(self, copy: CopyContext) -> bool:
+        with translate_mongo_errors(self.options):
+            return await verify.was_erased((await self._open_copy(copy)).target, copy.task)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
@@ -391,6 +397,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             await verify.record_deletions(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
+            await verify.record_erasure(target, erasure.task, self.context.site, deleted)
             await runs.erase_keys(target, erasure.field, _build_erase_conditions(erasure), erasure.task)
             return deleted
 

@@ -94,6 +94,16 @@ async def record_published_count(target: Collection, run: RunSummary, site: str)
     await _update_state(target, run.task, change)
 
 
+async def record_erasure(target: Collection, task: str, site: str, deleted: int) -> None:
+    """Record whether an erasure has deleted most documents; see `Comparable.was_erased`."""
+    if deleted and await _count_documents(target, site) <= deleted:
+        await _update_state(target, task, {"$set": {"erased": True}})
+
+
+async def was_erased(target: Collection, task: str) -> bool:
+    return bool((await _read_state(target, task)).get("erased"))
+
+
 async def record_deletions(target: Collection, documents: int) -> None:
     """Record that the sink deletes this many documents, so that no task takes them for lost."""
     await target.database[TASKS].update_many({"collection": target.name}, {"$inc": {"min_documents": -documents}})

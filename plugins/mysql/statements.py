@@ -43,7 +43,8 @@ _CONTROL: dict[str, Kind] = {
 _KEEPS_ROWS = re.compile(
     r"(ADD|DROP|RENAME|ALTER) (INDEX|KEY|UNIQUE|FULLTEXT|SPATIAL|CONSTRAINT|FOREIGN|CHECK)\b"
     r"|(ALGORITHM|LOCK|COMMENT|AUTO_INCREMENT|ROW_FORMAT|KEY_BLOCK_SIZE|STATS_\w+|FORCE|(EN|DIS)ABLE KEYS)\b"
-    r"|(ADD|REORGANIZE|COALESCE|ANALYZE|OPTIMIZE|REBUILD) PARTITION\b|REMOVE PARTITIONING|ENGINE (= )?INNODB$"
+    r"|REORGANIZE PARTITION .* VALUES LESS THAN\b"
+    r"|(ADD|COALESCE|ANALYZE|OPTIMIZE|REBUILD) PARTITION\b|REMOVE PARTITIONING|ENGINE (= )?INNODB$"
     r"|ALTER (COLUMN )?\S+ (SET|DROP) DEFAULT\b|(DEFAULT )?(CHARSET|CHARACTER SET|COLLATE)\b|$"
 )
 _FILLS_COLUMN = re.compile(r" (DEFAULT (?!NULL\b)|(NOT NULL|AS|AUTO_INCREMENT|SERIAL)\b)")
@@ -51,6 +52,8 @@ _CHANGES_ROWS = re.compile(
     r"(DROP|TRUNCATE|EXCHANGE|DISCARD|IMPORT|REPAIR) (PARTITION|TABLESPACE)\b|DROP (FOREIGN|CONSTRAINT)\b"
 )
 """A foreign key may have cascaded before it was dropped, and the catalogue no longer shows it."""
+_LISTS_PARTITIONS = re.compile(r"(DROP|TRUNCATE|REORGANIZE|ANALYZE|OPTIMIZE|REBUILD|REPAIR) PARTITION$")
+"""Such a clause is the last one, and its commas separate the names of partitions."""
 _MOVES_COLUMN = re.compile(r" (FIRST|AFTER|PRIMARY)\b")
 
 
@@ -113,7 +116,8 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
 
 
 def _classify_alteration(clause: str) -> Kind:
-    if _CHANGES_ROWS.match(clause):
+    """Without ranges, REORGANIZE PARTITION silently discards the rows that fit into no new partition."""
+    if _CHANGES_ROWS.match(clause) or (clause.startswith("REORGANIZE PARTITION") and not _KEEPS_ROWS.match(clause)):
         return "changes rows"
     if _KEEPS_ROWS.match(clause) and not re.search(r" ENGINE (?!(= )?INNODB\b)", clause):
         return "keeps rows"
@@ -146,7 +150,7 @@ def _split_clauses(tokens: Sequence[str]) -> Iterator[str]:
     depth = start = 0
     for index, token in enumerate(tokens):
         depth += (token == "(") - (token == ")")
-        if token == "," and not depth:
+        if token == "," and not depth and not _LISTS_PARTITIONS.match(_join_words(tokens[start : start + 2])):
             yield _join_words(tokens[start:index])
             start = index + 1
     yield _join_words(tokens[start:])

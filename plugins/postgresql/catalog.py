@@ -18,6 +18,7 @@ import msgspec
 
 from plugins.changes.log import Reload, TableInfo
 from plugins.postgresql.pgoutput import LogColumn
+from plugins.postgresql.types import FIRST_USER_OID
 from plugins.sql.database import PLACEHOLDER, Database
 
 MAX_STATEMENTS = 5
@@ -67,6 +68,8 @@ class CatalogTable(msgspec.Struct, frozen=True):
     `key`: the columns of its replica identity, or of its primary key if that identity is "full".
     `type_parts`: the attributes of its composite types and the labels of its enums, oldest first.
     `membership`: changes when it is added to the publication again; None if it is not there. `user`: who asks.
+    `published_through`: if the publication does not list it, the entries that lead to it through a schema or a parent.
+    `toast`: the id of its table of large values, or 0. `publication_changed_by`: see `PUBLICATION_CHANGED_BY`.
     `partition_key`: the columns by which it and its partitions are partitioned; None stands for an expression.
     `checks_generated`: the server refuses changes to a published table whose replica identity has a generated column.
     `publishes_generated`: the publication includes generated columns.
@@ -87,6 +90,8 @@ class CatalogTable(msgspec.Struct, frozen=True):
     partitions: list[CatalogPartition]
     type_parts: list[str]
     membership: int | None
+    published_through: str | None
+    toast: int
     publication_changed_by: str | None
     is_filtered: bool
     is_owned: bool
@@ -227,10 +232,10 @@ async def read_tables(db: Database, schema: str | None, names: Sequence[str], pu
     return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
 
 
-async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_publication: bool) -> TableInfo:
+async def describe_table(db: Database, table: CatalogTable, known: Any) -> TableInfo:
     """Describe a table for the follower. `known`: its last version, if any.
 
-    An administrator's publication may have omitted changes for a while, so a change of its options causes a load.
+    The publication may have omitted changes for a while, so a change of its options causes a load.
     """
     generated = ", ".join(column.name for column in table.columns if column.is_generated)
     parts = table.partitions if table.kind == "p" else []
@@ -247,9 +252,10 @@ async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_
         _hash_value([column.changed_by for column in table.columns]),
     ]
     version = [
-        _hash_value([table.oid, table.membership, table.key, owns_publication or table.publication_changed_by]),
+        _hash_value([table.oid, table.membership, table.published_through, table.key, table.publication_changed_by]),
         *rewrite,
         *([len(items), _hash_value(items)] for items in lists),
+        table.toast,
         [table.oid, table.key],
     ]
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
@@ -276,6 +282,10 @@ async def _find_reload(
         return Reload(table.name, "a column was renamed, dropped or changed" if types else "a type has changed")
     if known[1] != version[1] and known[2] != version[2]:
         return Reload(table.name, "it was rewritten by ALTER TABLE", compatible=True)
+    if table.kind == "r" and not table.membership and known[1] != version[1] and not 0 < table.toast == known[-2]:
+        # Only a table that the publication lists cannot be made unlogged. That rewrites it with a new table of large
+        # values, whereas TRUNCATE and VACUUM FULL keep that table.
+        return Reload(table.name, "it was rewritten, so it may have been unlogged for a while", compatible=True)
     filled = {name for partition in table.partitions for name in partition.filled}
     if any(column.name in filled for column in table.columns[known[3][0] - 1 :]):
         return Reload(table.name, "a column was added with a default", compatible=True)
@@ -300,10 +310,30 @@ _INDEX_COLUMNS = """ARRAY(
 _KEY = f"""coalesce((
   SELECT {_INDEX_COLUMNS} FROM pg_index WHERE indrelid = {{0}}.oid AND indisvalid AND indimmediate
      AND CASE {{0}}.relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END), ARRAY[]::name[])"""
-_FIRST_USER_OID = 16384
+PUBLICATION_CHANGED_BY = """coalesce((
+  SELECT description FROM pg_description AS note
+  WHERE objoid = pg_publication.oid AND classoid = pg_publication.tableoid AND note.xmin = pg_publication.xmin),
+  pg_publication.xmin::text)"""
+"""The transaction in which somebody else has last set the options of a publication.
+
+When the task sets them, the same transaction stores the earlier value as the comment of the publication.
+"""
+_PUBLISHED_THROUGH = """(
+  SELECT string_agg(entry, ' ' ORDER BY entry)
+  FROM (SELECT t.oid UNION SELECT relid FROM pg_partition_ancestors(t.oid)) AS line(id), LATERAL (
+    SELECT oid::text FROM pg_publication_rel WHERE prrelid = id AND prpubid = (SELECT oid FROM publication) UNION ALL
+    SELECT xmin::text FROM pg_inherits WHERE inhrelid = id AND t.relispartition UNION ALL
+    SELECT home.xmin || '/' || listing.objid FROM pg_depend AS home
+    JOIN pg_depend AS listing ON (listing.refclassid, listing.refobjid) = ('pg_publication'::regclass, (
+      SELECT oid FROM publication)) AND listing.classid = to_regclass('pg_catalog.pg_publication_namespace')
+    WHERE (home.classid, home.objid, home.refclassid) = ('pg_class'::regclass, id, 'pg_namespace'::regclass)
+      AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid, refobjid) = (
+        listing.classid, listing.objid, home.refclassid, home.refobjid))) AS entries(entry))"""
+"""It changes if a schema or a parent leaves the publication and returns, or if the table leaves these and returns."""
 _TABLES = f"""
 WITH publication AS (
-  SELECT oid, pubname, xmin::text AS changed_by, to_jsonb(pg_publication) ->> 'pubgencols' AS generated
+  SELECT oid, pubname, {PUBLICATION_CHANGED_BY} AS changed_by,
+    to_jsonb(pg_publication) ->> 'pubgencols' AS generated
   FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
 published AS MATERIALIZED (
   SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = (SELECT pubname FROM publication))
@@ -341,10 +371,10 @@ SELECT json_build_object(
     FROM tree WHERE (SELECT relkind <> 'p' FROM pg_class WHERE oid = id) ORDER BY id),
   'type_parts', ARRAY(
     WITH RECURSIVE used(id) AS (
-      SELECT atttypid FROM pg_attribute WHERE attrelid = t.oid AND atttypid >= {_FIRST_USER_OID} UNION
+      SELECT atttypid FROM pg_attribute WHERE attrelid = t.oid AND atttypid >= {FIRST_USER_OID} UNION
       SELECT unnest((SELECT ARRAY[typelem, typbasetype] || ARRAY(
         SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid) FROM pg_type WHERE oid = id))
-      FROM used WHERE id >= {_FIRST_USER_OID})
+      FROM used WHERE id >= {FIRST_USER_OID})
     SELECT part FROM (
       SELECT 0::oid, coalesce(string_agg(attnum || ' ' || atttypid, ',' ORDER BY attrelid, attnum), '')
       FROM pg_attribute WHERE attrelid = ANY(ARRAY(
@@ -352,6 +382,7 @@ SELECT json_build_object(
       SELECT oid, xmin || ' ' || enumlabel FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT id FROM used))
     ) AS parts(age, part) ORDER BY age),
   'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
+  'published_through', CASE WHEN member.oid IS NULL THEN {_PUBLISHED_THROUGH} END, 'toast', reltoastrelid::int8,
   'publication_changed_by', (SELECT changed_by FROM publication),
   'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
   'is_owned', pg_has_role(relowner, 'USAGE'),

@@ -112,8 +112,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """The selected tables by their ids, as the catalogue had them last."""
         self._dropped: dict[tuple[int, str], list[str]] = {}
         """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
-        self._parent: CatalogTable | None = None
-        """The partitioned table that the last message described. The next one describes one of its partitions."""
+        self._described: list[int] = []
+        """The tables that the last messages have described. Before a change of a partition, its root precedes it."""
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
         self._loaded: dict[str, tuple[_Snapshot, int]] = {}
@@ -292,6 +292,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                     events.append(Commit(self._lsn, urgent=urgent))
             elif data[START] in (pgoutput.INSERT, pgoutput.UPDATE, pgoutput.DELETE):
                 oid = int.from_bytes(data[START + 1 : START + 5])
+                if self._described:
+                    events += self._check_partition(oid)
                 decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
                 if decoder is not None and not (self._loaded and self._is_loaded(decoder.table)):
                     events += decoder.decode_changes(data, self._changed_at)
@@ -318,8 +320,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             raise self._explain_gap("the log differs from what was read before; the server was restored from a backup")
 
     def _handle_message(self, data: bytes, events: list[Event]) -> None:
-        parent = self._parent
-        self._parent = None
+        if data[START] == pgoutput.TRUNCATE:
+            self._described = []
         match data[START]:
             case pgoutput.BEGIN:
                 lsn, committed, xid = pgoutput.parse_begin(data)
@@ -338,15 +340,26 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 if self._log_relations.get(oid) != (described := self._parse_relation(data)):
                     self._log_relations[oid] = described
                     self._decoders.pop(oid, None)
-                if (table := self._tables.get(oid)) is not None:
-                    self._parent = table if table.kind == "p" else None
-                elif parent is not None and all(partition.oid != oid for partition in parent.partitions):
-                    events.append(Reload(parent.name, "its partitions have changed", compatible=True))
+                self._described.append(oid)
             case pgoutput.TRUNCATE:
                 names = filter(None, map(self._find_table_name, pgoutput.parse_truncate(data)))
                 events += [Truncate(name) for name in names if not self._is_loaded(name)]
             case kind if kind not in pgoutput.IRRELEVANT:
                 raise Permanent(f"the log has a message of the unknown type {chr(kind)!r}", code="server")
+
+    def _check_partition(self, root: int) -> list[Reload]:
+        """Request loads if the next change of `root` belongs to a table that is not known as its partition.
+
+        That table may have been attached and detached between two looks. Meanwhile, the root has got its changes.
+        """
+        oid = self._described[-1]
+        self._described = []
+        reloads = []
+        if oid != root and (parent := self._tables.get(root)) and all(part.oid != oid for part in parent.partitions):
+            reloads.append(Reload(parent.name, "its partitions have changed", compatible=True))
+        if oid != root and (table := self._tables.get(oid)):
+            reloads.append(Reload(table.name, "it was a partition of another table for a while", compatible=True))
+        return reloads
 
     def _parse_relation(self, data: bytes) -> LogRelation:
         if self.options.schema == ALL_SCHEMAS:
@@ -446,9 +459,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             problems = await self._slot.update_publication(db, tables)
             if any(table.membership is None and not table.find_problem() for table in tables):
                 tables = await self._read_tables(db, names)
-            describe = functools.partial(
-                postgresql_catalog.describe_table, owns_publication=self._slot.owns_publication
-            )
+            describe = postgresql_catalog.describe_table
             infos = {table.name: await describe(db, table, known.get(table.name)) for table in tables}
         before = self._tables
         self._tables = {table.oid: table for table in tables}

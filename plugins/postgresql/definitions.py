@@ -40,16 +40,24 @@ bases(domain, list, base, modifier) AS (
 domains(type, declaration) AS (
   SELECT type, format_type(base, modifier) || suffix
   FROM bases, LATERAL (VALUES (domain, ''), (list, '[]')) AS forms(type, suffix)
-  WHERE base NOT IN (SELECT domain FROM bases)
+  WHERE base NOT IN (SELECT domain FROM bases)),
+nested(root, type, path, place) AS (
+  SELECT DISTINCT atttypid, atttypid, '' COLLATE "C", ARRAY[]::int2[] FROM pg_attribute
+  WHERE atttypid >= {types.FIRST_USER_OID} AND attrelid IN (SELECT oid FROM listed)
   UNION ALL
-  SELECT type, format_type(own.oid, NULL) || ' <' || (
-    SELECT string_agg(attname, ', ' ORDER BY attnum) FROM pg_attribute
-    WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped) || '>' || suffix
-  FROM pg_type AS own JOIN pg_class ON pg_class.oid = typrelid AND relkind = 'c',
-       LATERAL (VALUES (own.oid, ''), (typarray, '[]')) AS forms(type, suffix)),
+  SELECT root, inner_type, path || name, place || number FROM nested JOIN pg_type ON oid = type, LATERAL (
+    SELECT greatest(typelem, typbasetype), '', 0::int2 WHERE typcategory = 'A' OR typtype = 'd'
+    UNION ALL
+    SELECT atttypid, '.' || attname, attnum FROM pg_attribute
+    WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped) AS inside(inner_type, name, number)),
+layouts(root, fields) AS (
+  SELECT root, ' <' || string_agg(substr(path, 2), ', ' ORDER BY place) || '>' FROM nested
+  WHERE place[cardinality(place)] > 0 GROUP BY root),
 parts(relation, kind, columns, declaration) AS (
-  SELECT attrelid, kind, attname::text, coalesce(declaration, format_type(atttypid, atttypmod))
-  FROM pg_attribute LEFT JOIN domains ON type = atttypid, LATERAL (VALUES ('column'), (CASE
+  SELECT attrelid, kind, attname::text,
+         rtrim(spelled, '[]') || coalesce(fields, '') || substr(spelled, length(rtrim(spelled, '[]')) + 1)
+  FROM pg_attribute LEFT JOIN domains ON type = atttypid LEFT JOIN layouts ON root = atttypid,
+  coalesce(declaration, format_type(atttypid, atttypmod)) AS spelled, LATERAL (VALUES ('column'), (CASE
     WHEN attgenerated <> '' THEN 'generation expression' WHEN atthasdef OR attidentity <> '' THEN 'default' END)
   ) AS kinds(kind)
   WHERE attnum > 0 AND NOT attisdropped AND kind IS NOT NULL AND attrelid IN (SELECT oid FROM listed)
@@ -85,4 +93,5 @@ SELECT 'function', nspname::text, proname::text, '', ''
 FROM pg_proc AS p JOIN spaces ON spaces.oid = pronamespace, wanted
 WHERE title IS NULL AND p.oid NOT IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass)"""  # noqa: S608
 """A domain is declared as its base type, as everywhere in this dialect. A composite type is declared with the names of
-its fields, because its values are copied by position. A sequence is listed unless a column or an extension owns it."""
+its fields, also of nested ones, because its values are copied by position. A sequence is listed unless a column or an
+extension owns it."""

@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
-from plugins.postgresql.catalog import CatalogTable, read_tables
+from plugins.postgresql.catalog import PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.sql.database import PLACEHOLDER, Database
 
 MIN_VERSION = 130_000
@@ -130,7 +130,9 @@ class ReplicationSlot:
         Before the releases of May 2025, it could keep ignoring a table that was added during an open transaction.
         """
         if self.owns_publication:
-            await self._try_alter(db, f"SET ({_OPTIONS})")
+            for (changed_by,) in await db.fetch_rows(_CHANGED_BY, self.publication):
+                note = f"COMMENT ON PUBLICATION {db.quote_name(self.publication)} IS '{int(changed_by)}'"
+                await self._try_alter(db, f"SET ({_OPTIONS}); {note}")
 
     async def take_over(self, db: Database) -> int | None:
         """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if
@@ -179,6 +181,7 @@ WHERE pubname = {PLACEHOLDER}::text GROUP BY 1"""
 _PUBLICATION = f"""
 SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate, pubviaroot FROM pg_publication
 WHERE pubname = {PLACEHOLDER}::text"""
+_CHANGED_BY = f"SELECT {PUBLICATION_CHANGED_BY} FROM pg_publication WHERE pubname = {PLACEHOLDER}::text"
 _OTHER_MEMBERS = f"""
 SELECT prrelid::regclass::text FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
 WHERE pubname = {PLACEHOLDER}::text AND prrelid <> ALL({PLACEHOLDER}::oid[])"""

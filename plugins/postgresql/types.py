@@ -67,6 +67,7 @@ TO_NATIVE = {
 }
 """A kind -> the type of a new column. `text(n)` is `character varying(n)`. A list of flat values is an array."""
 MAX_VARCHAR_LENGTH = 10_485_760
+FIRST_USER_OID = 16384
 
 _NAME = r'(?:[a-z_][a-z0-9_$]*|"(?:[^"\0]|"")+")'
 _DECLARATION = re.compile(rf"{_NAME}(\.{_NAME})?( [a-z]+)*(\([\w,-]+\))?( [a-z]+)*(\[\])*", re.ASCII)

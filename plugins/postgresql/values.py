@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
+from plugins.definitions import LOST_BOUNDS
 from plugins.sql.database import ChangeCounter, Column
 from plugins.sql.declarations import strip_arguments
 from plugins.sql.values import choose_decimal_decoder, encode_float, format_datetime, to_base64
@@ -126,7 +127,7 @@ _DECODERS: dict[str, Callable[[str], Any]] = {
 def _parse_array(decode: Callable[[str], Any], name: str, count_changed: ChangeCounter, text: str) -> Any:
     """Parse a literal such as `{{1,NULL},{"a b",2}}`."""
     if text[0] == "[":
-        count_changed(name, "an array that does not start at index 1 lost its bounds", 1)
+        count_changed(name, LOST_BOUNDS, 1)
         text = text.partition("=")[2]
     levels: list[list[Any]] = [[]]
     for part in _ARRAY_TOKEN.findall(text):

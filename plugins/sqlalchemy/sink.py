@@ -158,7 +158,8 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
                 yield batch
 
     async def count_copy(self, copy: CopyContext) -> int:
-        return await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).count_rows(None))
+        limit = copy.count_limit
+        return await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).count_rows(limit))
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         return await self._run(lambda writer: writer.repair_copy(copy, repair))

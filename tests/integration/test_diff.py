@@ -111,17 +111,29 @@ async def test_the_columns_that_were_not_compared_are_named(task: Replication) -
         "CREATE TABLE t (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (id * 2) STORED); INSERT INTO t VALUES (1);"
         "CREATE TABLE plain (id int PRIMARY KEY); INSERT INTO plain VALUES (1)"
     )
+    shapes = """
+        CREATE TYPE same AS (a int); CREATE DOMAIN pairs AS pair[]; CREATE TYPE nest AS (list pairs);
+        CREATE TABLE shapes (id int PRIMARY KEY, p pair, n nest, s same, low int[], edited int[], usual int[])"""
+    await task.change_source(
+        f"CREATE TYPE pair AS (x int, y int); {shapes};"
+        "INSERT INTO shapes VALUES (1, (1, 2), NULL, ROW(1), '[0:1]={1,2}', '{1,2}', '{1,2}')"
+    )
+    await change_sink(task, f"CREATE TYPE pair AS (y int, x int); {shapes}")
     await task.client.submit(task.build_spec({"idle_timeout": "never"}))
 
     async def is_loaded() -> bool:
         changes = (await task.client.get_task("follow")).changes
-        return changes is not None and changes.streaming == 2
+        return changes is not None and changes.streaming == 3
 
     await wait_until(is_loaded, "the first load", 120)
-    await change_sink(task, "ALTER TABLE t ADD remark text DEFAULT 'mine'")
+    await change_sink(task, "ALTER TABLE t ADD remark text DEFAULT 'mine'; UPDATE shapes SET edited = '[5:6]={1,2}'")
     found = await task.client.diff("follow")
     assert found.state == "equal"
-    assert {stream.name: stream.notes for stream in found.streams} == {
+    notes = {stream.name: stream.notes for stream in found.streams}
+    assert {note.partition(" was not compared: ")[0] for note in notes.pop("shapes")} == {
+        f"column {name}" for name in ("p", "n", "low", "edited")
+    }
+    assert notes == {
         "plain": [],
         "t": [
             "column remark was not compared: only the sink has it",

@@ -1,6 +1,10 @@
-"""A new load of a mirror deletes no row of somebody else unasked. Each copy is read and changed with its own client."""
+"""A mirror deletes no row of somebody else unasked, and is loaded again if somebody has emptied it.
+
+Each copy is read and changed with its own client.
+"""
 
 import contextlib
+import sqlite3
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -10,9 +14,10 @@ import bson
 import pyarrow as pa
 import pymongo
 import pytest
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
+from deltalake.exceptions import DeltaError
 
-from collect_node import AsyncClient, Unconfirmed
+from collect_node import AsyncClient, ProblemError, Unconfirmed
 from tests.integration.test_empty_input import Job, build_target, run_duckdb, run_sqlite
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
@@ -71,6 +76,76 @@ def add_row(sink: dict[str, Any], root: Path) -> None:
         run_duckdb(root / sink["path"], "INSERT INTO orders VALUES (99, 0)")
     else:
         run_sqlite(root / sink["url"].rpartition("/")[2], "INSERT INTO orders VALUES (99, 0)")
+
+
+def empty_copy(sink: dict[str, Any], root: Path) -> None:
+    if sink["plugin"] == "mongodb":
+        with pymongo.MongoClient[dict[str, Any]](sink["url"]) as client:
+            client.get_default_database().orders.delete_many({})
+    elif sink["plugin"] == "delta":
+        DeltaTable(root / sink["path"]).delete()
+    elif sink["plugin"] == "sql":
+        run_sqlite(root / sink["path"], "DELETE FROM orders")
+    else:
+        run_sqlite(root / sink["url"].rpartition("/")[2], "DROP TABLE orders")
+
+
+async def test_a_truncate_spares_added_rows(job: Job, shop: ScratchDatabase) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    query_mirror(job, "INSERT INTO orders VALUES (99, 0)")
+    shop.run("INSERT INTO orders VALUES (4, 4)", "TRUNCATE orders", "INSERT INTO orders VALUES (5, 5)")
+    assert "TRUNCATE, but that would delete the rows that somebody else" in str((await job.run()).error)
+    assert query_mirror(job) == [1, 2, 3, 4, 99]
+    query_mirror(job, "DELETE FROM orders WHERE id = 99")
+    assert (await job.run()).state == "succeeded"
+    assert query_mirror(job) == [5]
+
+
+async def test_several_tables_cannot_share_one_mirror(job: Job, shop: ScratchDatabase) -> None:
+    with pytest.raises(ProblemError, match="several tables in one"):
+        await job.submit(follow_shop(shop), mirror_into(job) | {"table": "t"}, mode="incremental", combine_streams=True)
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental", combine_streams=True)
+    assert query_mirror(job) == [1, 2, 3]
+
+
+async def test_a_running_task_loads_an_emptied_copy_again(
+    job: Job, shop: ScratchDatabase, request: pytest.FixtureRequest
+) -> None:
+    """The tasks run at the same time, because each checks its copy only every ten seconds."""
+    targets = [build_target(kind, job.root, request) for kind in ("sqlite", "sqlalchemy", "mongodb", "delta")]
+    targets[0].sink["on_delete"] = "keep"
+    names = [job.name, *(f"{job.name}-{index}" for index in range(1, len(targets)))]
+    source = follow_shop(shop, 600) | {"table": "orders"}
+
+    async def wait_for_ids(ids: list[int]) -> None:
+        async def has_ids() -> bool:
+            with contextlib.suppress(sqlite3.OperationalError, DeltaError, OSError):  # the table may be missing
+                return all(target.read_ids() == ids for target in targets)
+            return False
+
+        await wait_until(has_ids, f"the rows {ids}", within=120, every=0.2)
+
+    async with contextlib.AsyncExitStack() as stack:
+        for name, target in zip(names, targets, strict=True):
+            await job.client.submit_task({"name": name, "mode": "incremental", "source": source, "sink": target.sink})
+            if name != job.name:
+                stack.push_async_callback(job.client.delete_task, name, yes=True)
+        await wait_for_ids([1, 2, 3])
+        shop.run("INSERT INTO orders VALUES (4, 4)")
+        await wait_for_ids([1, 2, 3, 4])
+        for target in targets:
+            empty_copy(target.sink, job.root)
+        await wait_for_ids([1, 2, 3, 4])
+
+
+async def test_a_copy_that_the_task_or_an_erasure_has_emptied_stays_empty(job: Job, shop: ScratchDatabase) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    for statement in ("DELETE FROM orders", "INSERT INTO orders VALUES (7, 7)"):
+        shop.run(statement)
+        assert not (await job.run()).schema_changes
+    await job.client.erase_records("n", ["7"], task=job.name, yes=True)
+    run = await job.run()
+    assert (run.state, run.schema_changes, query_mirror(job)) == ("succeeded", [], [])
 
 
 async def test_a_load_that_would_delete_added_rows_needs_a_confirmation(job: Job, shop: ScratchDatabase) -> None:

@@ -300,8 +300,8 @@ async def test_a_mirror_in_mongodb_is_exact(task: Replication) -> None:
 
     task.copy.savings.drop()
     source.savings.insert_one({"_id": -1})
-    with pytest.raises(RunFailed, match="'savings' has been dropped"):
-        await task.run_task()
+    await task.run_task()
+    assert find_all(task.copy, "savings") == find_all(source, "savings")
 
 
 @pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])

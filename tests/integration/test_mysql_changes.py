@@ -151,7 +151,11 @@ async def test_ddl_is_applied_or_leads_to_a_load(task: Replication) -> None:
     loaded = ["filled", "moved", "renamed", "swapped", "ghost", "rekeyed", "pingpong", "relabelled", "exchanged"]
     create = "CREATE TABLE {0} (id int PRIMARY KEY, v int, u int); INSERT INTO {0} VALUES (1, 1, 3), (2, 2, 4);"
     await task.run_task(
-        "".join(map(create.format, [*cheap, *loaded, "split"]))
+        "".join(map(create.format, [*cheap, *loaded, "split", "listed", "cut"]))
+        + "".join(
+            f"ALTER TABLE {name} PARTITION BY LIST (id) (PARTITION p VALUES IN (1), PARTITION q VALUES IN (2));"
+            for name in ("listed", "cut")
+        )
         + "ALTER TABLE relabelled ADD e enum('a', 'b') DEFAULT 'a';"
         "ALTER TABLE split PARTITION BY RANGE (id) (PARTITION p VALUES LESS THAN (2), PARTITION q VALUES LESS THAN (9))"
     )
@@ -171,6 +175,8 @@ async def test_ddl_is_applied_or_leads_to_a_load(task: Replication) -> None:
         ALTER TABLE pingpong MODIFY v int AFTER u; UPDATE pingpong SET u = 8; ALTER TABLE pingpong MODIFY u int AFTER v;
         ALTER TABLE relabelled MODIFY e enum('b', 'a'); UPDATE relabelled SET e = 'b' WHERE id = 2;
         ALTER TABLE split DROP PARTITION p; ALTER TABLE split EXCHANGE PARTITION q WITH TABLE exchanged;
+        ALTER TABLE listed REORGANIZE PARTITION q INTO (PARTITION q VALUES IN (3));
+        ALTER TABLE cut TRUNCATE PARTITION p;
         USE mysql; /* job */ truncate -- nightly
         `{task.source.name}` . `emptied`; INSERT INTO {task.source.name}.emptied VALUES (3, 3, 3)"""
     )

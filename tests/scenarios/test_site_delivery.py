@@ -349,6 +349,21 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     change("north")
     await shops.wait_until_equal(read_copy, read_tills)
 
+    tills["north"].run("INSERT INTO stock VALUES (1000, 1, now())")  # it arrives after the count of any load
+    await shops.wait_until_equal(read_copy, read_tills)
+    warehouse.run("INSERT INTO stock (_site, id) VALUES ('north', -1), ('north', -2)")
+    tills["north"].run("TRUNCATE stock")
+    await shops.mesh.wait_for_report("north", task, lambda at: "TRUNCATE has deleted up to 2 rows" in str(at.warnings))
+
+    warehouse.run("DELETE FROM stock WHERE _site = 'south'")
+    tills["south"].run("CREATE TABLE beats (id serial PRIMARY KEY)")
+
+    def read_copy_of_busy_site() -> Rows:
+        tills["south"].run("INSERT INTO beats DEFAULT VALUES")  # an idle site delivers only every 30 seconds
+        return read_copy()
+
+    await shops.wait_until_equal(read_copy_of_busy_site, read_tills)
+
 
 async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, postgresql_logical: str) -> None:
     till = ScratchDatabase(postgresql_logical)

@@ -9,6 +9,7 @@
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair
     steps              runs SQL and programs after a run was published
+    site_mirrors       counts the rows of a site in the mirrors that the receiver writes
     sink_server        runs a sink for a job on another node
     receiver           writes what a site delivers to the real sink
     probe              tests a connection

@@ -27,7 +27,8 @@ from node.execution.jobs.diff_subject import Subject
 from node.execution.pipeline.change_transforms import create_transforms
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
-from plugins.capabilities import require_capability
+from plugins.capabilities import ReadsDefinitions, require_capability
+from plugins.definitions import LOST_BOUNDS, explain_other_fields, may_be_composite
 
 
 class StreamRows:
@@ -132,7 +133,25 @@ class StreamRows:
         """Map each column that a comparison leaves out to the reason. `foreign`: those that only the copy has."""
         unread = await self._reader.list_unread_columns(self._name) if self._reader else {}
         varying = dict.fromkeys(sorted(self.ignored), "each run gives it another value")
-        return dict.fromkeys(foreign, "only the sink has it") | varying | unread
+        inexact = await self._explain_composite_columns() | self._explain_array_columns()
+        return inexact | dict.fromkeys(foreign, "only the sink has it") | varying | unread
+
+    def _explain_array_columns(self) -> dict[str, str]:
+        """Name the columns in which either side has had an array with other bounds."""
+        suffix = f": {LOST_BOUNDS}"
+        names = [text.removesuffix(suffix) for text in self.plugins.notices.changed if text.endswith(suffix)]
+        reason = "some of its arrays do not start at index 1, and only their elements count"
+        return {name.removeprefix(f"{self.plugins.stream_name}."): reason for name in names}
+
+    async def _explain_composite_columns(self) -> dict[str, str]:
+        """Composite values are compared by position, which proves nothing if the fields differ."""
+        is_database = isinstance(self.source, ReadsDefinitions) and isinstance(self.sink, ReadsDefinitions)
+        if not (is_database and any(map(may_be_composite, self.copy.schema.fields))):
+            return {}
+        given = (await require_capability(self.source, ReadsDefinitions).read_definitions()).columns
+        stored = (await require_capability(self.sink, ReadsDefinitions).read_definitions()).columns
+        table = streams.fill_stream_name(self.plugins.spec.sink[self._index], self.context.stream)["table"]
+        return explain_other_fields(given.get(self._name) or next(iter(given.values()), []), stored.get(table, []))
 
     async def count_sides(self, part: RowSelection) -> tuple[int, int]:
         """Count the rows of the source and of the copy, in their servers if possible."""

@@ -35,6 +35,8 @@ from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
+from node.execution.jobs.site_mirrors import SiteMirrors
+from node.execution.pipeline.sink_check import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
 from node.remote import deliveries as wire
 from node.remote.pacing import Pacer
@@ -184,6 +186,10 @@ class _ReceivedRun:
         )
         errors = plugins.spec.errors
         self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
+        self._mirrors: SiteMirrors | None = None
+        if run.changes and run.mode == "upsert":
+            self._mirrors = SiteMirrors(self._plugins, lambda: self._head.refused, rules.selects_table)
+            self._mirrors.counts.accepts_gap = begin.accepts
         self._sink: ShardSink | None = None
         self._head = wire.Head(id=begin.after)
         self._gate = TableGate({}, {}, rules.selects_table)
@@ -222,6 +228,7 @@ class _ReceivedRun:
         if has_begun and (identity.after, identity.published) == (begin.after, history.run):
             # The first commit did not arrive.
             self._head = wire.Head(id=begin.after, sequence=identity.sequence, stopped=identity.stopped)
+            self._head.mirrors = head.mirrors
             return
         starts_over = begin.starts_generation and run.generation > newest[0]
         continues = head.id == begin.after and published[1] >= begin.published
@@ -248,7 +255,9 @@ class _ReceivedRun:
         if self._run.task_mode != "full" and history.run and history.generation == self._run.generation:
             accepts = self._begin.accepts or self._context.consumed
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
-                raise Permanent(f"published records are missing: {missing}", code="sink-behind")
+                if not self._may_stop_tables:
+                    raise Permanent(f"published records are missing: {missing}", code="sink-behind")
+                self._plugins.warn(describe_missing_rows(self._plugins, missing, "--full-refresh --site SITE"))
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
@@ -332,6 +341,10 @@ class _ReceivedRun:
         batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.job.site)
         await self._pacer.end_step()
         sink = await self._open_sink()
+        if self._mirrors is not None:
+            await self._mirrors.record_batch(self._head, batch)
+            if not continues:
+                await self._mirrors.check_copies(self._head, self._gate.tables)
         self._pacer.begin_step()
         if not sink.plugin.typed:
             batch = to_json_batch(batch, self._plugins.count_changed_values)
@@ -353,19 +366,29 @@ class _ReceivedRun:
                     while refused := await sink.commit(None):
                         self._records -= refused
                     self._weight = 0
+                    if self._mirrors is not None:
+                        self._mirrors.counts.record_flush()
                 is_full = await self._write_to_sink(write)
 
     async def commit(self, commit: wire.Commit) -> None:
         sink = await self._open_sink()
         run = self._run
         before = self._head
+        has_swaps = self._mirrors is not None and self._mirrors.has_swaps
         if self._spool is not None:
             await self._write_spool(self._spool, sink)
-        elif commit.may_wait and not sink.plugin.needs_commit and self._weight < MAX_UNCOMMITTED_WEIGHT // 4:
+        elif (
+            commit.may_wait
+            and not (sink.plugin.needs_commit or has_swaps)
+            and self._weight < MAX_UNCOMMITTED_WEIGHT // 4
+        ):
             return
         earlier = before if (before.generation, before.run) == (run.generation, run.number) else wire.Head()
         head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
         head.stopped = dict(self._gate.tables)
+        if self._mirrors is not None:
+            self._mirrors.prepare_commit(before)
+            head = replace(head, mirrors=before.mirrors, checked_at=before.checked_at)
         while True:
             self._report_refusals(stops=sink.plugin.effect is Effect.EXACTLY_ONCE)
             head = replace(head, records=earlier.records + self._records, state=commit.state)
@@ -383,6 +406,9 @@ class _ReceivedRun:
         self._letters.uncommitted = []
         self._report_notices()
         await self._session.flush()
+        if self._mirrors is not None and self._mirrors.has_swaps:
+            await self._mirrors.count_loaded_copies(head)
+            await sink.commit(Checkpoint(msgspec.to_builtins(head)))
 
     def _report_refusals(self, *, stops: bool) -> None:
         """Send the new dead letters. They must be stored before the commit, unless the sink has the rest already."""

@@ -8,7 +8,7 @@
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     versions           leaves out the records that are older than the row with their key
     filtered_rows      finds the rows that have left the filter of an incremental task
-    mirror_counts      notices rows that others have added to a mirror
+    mirror_counts      notices that others have added rows to a mirror, or have emptied it
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop
     stored_rows        reads back what a sink holds

@@ -1,21 +1,27 @@
-"""Notices rows that others have added to a mirror, before a new load of its table deletes them.
+"""Counts the rows of a mirror, to notice that somebody else has added rows to it or has emptied it.
 
-A copy is counted once after its load. From then on, each insert and delete that the task writes changes that number,
-which is stored with the checkpoint. A copy with more rows has rows from elsewhere.
+Added rows. A copy is counted once after its load. From then on, each insert and delete that the task writes changes
+that number, which is stored with the checkpoint. A copy with more rows has rows from elsewhere, which a new load or a
+TRUNCATE would delete. The number is only an estimate if a transform may drop or multiply rows, if there are dead
+letters, or if the table was never loaded. The load or the TRUNCATE then goes on with a warning.
 
-The number is only an estimate if a transform may drop or multiply rows, if there are dead letters, or if the table was
-never loaded. A load that nobody has asked for then goes on with a warning, and does not stop the table.
+An emptied copy. `TableState.min_rows` is what a count has seen, less the deletes since. A copy was emptied if it has
+lost most of these rows, and has no more rows than the task has written since that count.
+
+The job that writes into the sink does the counting. For a site, that is the receiver in the main mesh.
 """
 
+import contextlib
 import math
 import operator
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from collect_node.plugin import Batch, Comparable, Permanent
 from collect_node.plugin.changes import CHANGE, RowCount, TableState
-from collect_node.plugin.copies import CopyContext
+from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.tables import choose_on_delete
+from collect_node.plurals import format_count
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import open_copy
@@ -23,43 +29,60 @@ from node.spec import streams
 
 RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""
+SAMPLE_ROWS = 1000
+"""The rows that a check for an emptied copy counts in a table without new changes."""
 
 
-def _list_exact_mirrors(plugins: JobPlugins) -> list[int]:
-    """List the indexes of the sinks that delete deleted rows. A load of the others keeps all rows."""
-    if not holds_mirror(plugins.spec, plugins.registry):
-        return []
-    actions = [choose_on_delete(table.get("on_delete"), changes=True) for table in plugins.spec.sink]
-    return [index for index, action in enumerate(actions) if action == "delete"]
+def _deletes_rows(plugins: JobPlugins) -> bool:
+    """Check whether the task has a mirror that deletes deleted rows. A load of any other keeps all rows."""
+    is_mirror = holds_mirror(plugins.spec, plugins.registry)
+    return is_mirror and choose_on_delete(plugins.spec.sink[0].get("on_delete"), changes=True) == "delete"
 
 
 def _name_stream(plugins: JobPlugins, table: str) -> str:
     return streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source)) or table
 
 
-def _locate_copy(plugins: JobPlugins, table: str) -> CopyContext:
-    return CopyContext(task=plugins.job.key.task, stream=_name_stream(plugins, table), mode="upsert", changes=True)
+def _locate_copy(plugins: JobPlugins, table: str, limit: int | None = None) -> CopyContext:
+    stream = _name_stream(plugins, table)
+    return CopyContext(task=plugins.job.key.task, stream=stream, mode="upsert", changes=True, count_limit=limit)
 
 
-async def _count_rows(plugins: JobPlugins, sink: Comparable, table: str) -> int | None:
-    try:
-        return await sink.count_copy(_locate_copy(plugins, table))
-    except Permanent as error:
-        plugins.warn(f"the copy of {table} cannot be counted, so a new load would delete added rows unnoticed: {error}")
+async def _count_rows(plugins: JobPlugins, sink: Comparable | None, table: str, limit: int | None = None) -> int | None:
+    """Count the rows of a copy, or at least `limit` of them. None: the sink cannot be read."""
+    if sink is None:
         return None
+    copy = _locate_copy(plugins, table, limit)
+    try:
+        rows = await sink.count_copy(copy)
+        return await _count_by_reading(sink, copy) if rows is None else rows
+    except Permanent as error:
+        plugins.warn(f"the copy of {table} cannot be counted, so changes by others go unnoticed: {error}")
+        return None
+
+
+async def _count_by_reading(sink: Comparable, copy: CopyContext) -> int:
+    rows = 0
+    await sink.describe_copy(copy)
+    async with contextlib.aclosing(sink.read_copy(copy, ALL_ROWS)) as batches:
+        async for batch in batches:
+            rows += len(batch.records) + len(batch.rejected)
+            if rows >= (copy.count_limit or math.inf):
+                break
+    return rows
 
 
 async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) -> dict[str, int]:
     """Return the rows of each table's copy that has more than `expected`, and whose next load would delete them."""
     grown = {}
-    for index in _list_exact_mirrors(plugins) if expected else ():
-        async with open_copy(plugins, index) as sink:
-            if sink is None:
-                continue
+    if expected and _deletes_rows(plugins):
+        async with open_copy(plugins, 0) as sink:
             for table, rows in expected.items():
                 stored = await _count_rows(plugins, sink, table) or 0
-                if stored > rows and not (await sink.describe_copy(_locate_copy(plugins, table))).is_shared:
-                    grown[table] = stored
+                if sink is not None and stored > rows:
+                    is_shared = (await sink.describe_copy(_locate_copy(plugins, table))).is_shared
+                    if plugins.job.site or not is_shared:
+                        grown[table] = stored
     return grown
 
 
@@ -70,27 +93,39 @@ class MirrorCounts:
         self._plugins = plugins
         self._count_letters = count_letters
         self._now = now
-        self._sinks = _list_exact_mirrors(plugins)
+        self.deletes_rows = _deletes_rows(plugins)
         self._kinds: dict[str, Counter[str]] = {}
         """Stream -> the kinds of the changes that its visible copy has got since the last checkpoint."""
         self._uncountable: set[str] = set()
+        self._is_locked = False
+        self.accepts_gap = bool(plugins.job.past and plugins.job.past.accept_sink)
+        """The user has accepted the sink as it is, so the next check takes no rows for lost."""
         self._problems: dict[str, tuple[float, str]] = {}
         """A stopped table -> when it was counted, and why it is stopped."""
 
     def record_batch(self, batch: Batch) -> None:
         """Note a batch after the transforms."""
-        if not self._sinks or batch.change is None or batch.change.load:
+        if batch.change is None or batch.change.load:
             return
         if batch.change.action == "truncate":
             self._kinds[batch.stream] = Counter(truncate=1)
         elif batch.records:
             self._kinds.setdefault(batch.stream, Counter()).update(map(operator.itemgetter(CHANGE), batch.records))
 
+    def record_flush(self) -> None:
+        """Note that the sink has an open transaction. In a database file, that may lock out readers."""
+        self._is_locked = "path" in self._plugins.spec.sink[0]
+
     def update_counts(self, tables: Mapping[str, TableState]) -> None:
         written = self._kinds
         self._kinds = {}
+        self._is_locked = False
         for table, state in tables.items() if written else ():
-            if (count := state.count) and (kinds := written.get(_name_stream(self._plugins, table))):
+            if not (kinds := written.get(_name_stream(self._plugins, table))):
+                continue
+            state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
+            state.writes += kinds.total()
+            if count := state.count:
                 removed = count.added if kinds["truncate"] else count.removed
                 state.count = RowCount(
                     added=count.added + kinds["insert"],
@@ -100,21 +135,17 @@ class MirrorCounts:
 
     async def count_new_copies(self, tables: Mapping[str, TableState], *, is_loaded: bool) -> None:
         new = [name for name, state in tables.items() if state.live and not (state.count or name in self._uncountable)]
-        if not (new and self._has_own_copies(tables)):
+        if not (new and self.deletes_rows):
             return
-        async with open_copy(self._plugins, self._sinks[0]) as sink:
+        async with open_copy(self._plugins, 0) as sink:
             for table in new:
-                rows = None if sink is None else await _count_rows(self._plugins, sink, table)
-                if rows is None:
+                if (rows := await _count_rows(self._plugins, sink, table)) is None:
                     self._uncountable.add(table)
                 else:
                     is_exact = is_loaded and self._keeps_rows(table) and not self._count_letters()
                     tables[table].count = RowCount(added=rows, is_estimate=not is_exact)
-
-    def _has_own_copies(self, tables: Mapping[str, TableState]) -> bool:
-        """Check that no two tables are written into one."""
-        sinks = [self._plugins.spec.sink[index] for index in self._sinks]
-        return bool(sinks) and (len(tables) == 1 or all(map(streams.has_placeholder, sinks)))
+                    tables[table].min_rows = rows
+                    tables[table].writes = 0
 
     def _keeps_rows(self, table: str) -> bool:
         spec = self._plugins.spec
@@ -122,28 +153,55 @@ class MirrorCounts:
         steps = [streams.bind_transform(self._plugins.registry, step) for step in options]
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
-    async def explain_added_rows(self, tables: Mapping[str, TableState], table: str) -> str:
+    async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
+        names = [name for name in names if tables[name].min_rows or tables[name].writes]
+        if self.accepts_gap:
+            self.accepts_gap = False
+            for state in tables.values():
+                state.min_rows = 0
+        if not names or self._is_locked or self._plugins.spec.expect.consumed:
+            return []
+        async with open_copy(self._plugins, 0) as sink:
+            return [name for name in names if sink is not None and await self._was_emptied(sink, name, tables[name])]
+
+    async def _was_emptied(self, sink: Comparable, table: str, state: TableState) -> bool:
+        limit = SAMPLE_ROWS + state.writes
+        if (stored := await _count_rows(self._plugins, sink, table, limit)) is None:
+            return False
+        has_lost_rows = stored <= state.writes and 2 * stored < state.min_rows
+        if has_lost_rows and not await sink.was_erased(_locate_copy(self._plugins, table)):
+            return True
+        state.min_rows = stored if stored < limit else max(stored, state.min_rows)
+        state.writes = 0
+        return False
+
+    async def explain_added_rows(self, tables: Mapping[str, TableState], table: str, *, truncates: bool = False) -> str:
         count = tables[table].count
-        is_stopped = bool(tables[table].status)
-        if count is None or not self._has_own_copies(tables) or (is_stopped and count.is_estimate):
+        cause = "its TRUNCATE" if truncates else "its new load"
+        if self.deletes_rows and (table in self._uncountable or self._is_locked):
+            self._warn_of_deletion(table, f"the sink could not be counted before {cause}, which deletes any rows")
+            return ""
+        if count is None or (tables[table].status and count.is_estimate):
             return ""
         counted_at, problem = self._problems.get(table, (-math.inf, ""))
         if problem and self._now() - counted_at < RECOUNT_SECONDS:
             return problem
-        stored = (await count_grown_mirrors(self._plugins, {table: count.rows})).get(table)
-        if stored is None:
+        expected = max(0, count.rows)
+        if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
-        if count.is_estimate:
-            self._plugins.warn(
-                f"table {table} was loaded again, and the load replaced up to {stored - count.rows:,} rows that may "
-                "not have been from this task; keep your own rows in another table"
-            )
+        if count.is_estimate or self._plugins.job.site:  # a site has gone on already
+            self._warn_of_deletion(table, f"{cause} has deleted up to {format_count(stored - expected, 'row')}")
             return ""
         stream = table if self._plugins.binder.has_several_streams else ""
+        need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
         problem = (
-            "it must be loaded again, but that would delete the rows that somebody else has added to its copy, "
-            f"{stored - count.rows:,} in all; move them to another table, or give them up with "
+            f"{need}, but that would delete the rows that somebody else has added to its copy, "
+            f"{stored - expected:,} in all; move them to another table, or give them up with "
             f"`{self._plugins.format_run_command('--full-refresh', stream)}`"
         )
         self._problems[table] = self._now(), problem
         return problem
+
+    def _warn_of_deletion(self, table: str, deletion: str) -> None:
+        remedy = "keep your own rows in another table"
+        self._plugins.warn(f"table {table}: {deletion} that may not have been from this task; {remedy}")

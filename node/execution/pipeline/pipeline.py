@@ -250,7 +250,7 @@ class Pipeline:
             context = replace(context, accepts_encoding=self._sinks.accepted_encoding)
         if self._sinks.has_position:
             context = replace(context, interrupted=True)
-        if context.changes.mirrors and not self._plugins.job.letters:
+        if context.changes.mirrors and not (self._plugins.job.letters or self._plugins.writes_to_buffer):
             self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)
             context = replace(context, changes=replace(context.changes, counter=self._mirror_counts))
         if isinstance(source, StopsTables):
@@ -376,6 +376,8 @@ class Pipeline:
         if self._continues:
             if self._may_flush and self._sinks.needs_commit:
                 await self._commit_shielded(last=False, flush=True)
+                if self._mirror_counts is not None:
+                    self._mirror_counts.record_flush()
             elif self.progress.is_report_due(now):
                 self.progress.send_report(now)
         elif (

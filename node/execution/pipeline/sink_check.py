@@ -280,12 +280,17 @@ async def _find_missing_records(plugins: JobPlugins, sink: Verifiable, task: str
             raise
         return ""
     if missing:
-        command = plugins.format_run_command("--full-refresh", "TABLE")
-        text = f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
+        text = describe_missing_rows(plugins, missing, "--full-refresh")
         plugins.warn(text)
         if plugins.job.key.kind != "publish":
             await plugins.raise_alert(text, critical=True)
     return ""
+
+
+def describe_missing_rows(plugins: JobPlugins, missing: str, options: str) -> str:
+    """Word the warning for a mirror of several tables. `options`: those of the command that loads a table again."""
+    command = plugins.format_run_command(options, "TABLE")
+    return f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
 
 
 def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:

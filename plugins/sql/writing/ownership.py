@@ -43,6 +43,8 @@ class TableClaim(enum.StrEnum):
     """It has given a column a type. If the column has none of these types, the user has changed it since."""
     FILLED = "filled"
     """A mirror has stored rows in the table, or in the staging table that the claim names."""
+    ERASED = "erased"
+    """An erasure or a retention rule has deleted most of its rows."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
 

@@ -27,7 +27,6 @@ from collect_node.plugin.tables import DELETED_AT, OnDelete
 from collect_node.plugin.values import convert_value
 from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or, match_keys
 from plugins.sql.reading import relation
-from plugins.sql.reading.key_lookup import count_rows
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.scan import FIRST_ROWS, KeysetScan
 from plugins.sql.writing.constraints import delete_rows
@@ -91,6 +90,11 @@ class TableCopy(SinkPart):
             nulled_values=() if self.db.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
         )
 
+    async def was_erased(self) -> bool:
+        if await self.state.place.has_table(self.db, CLAIMS_TABLE):
+            await self.ownership.refresh_claims()
+        return self.ownership.has_claim(self.name, TableClaim.ERASED)
+
     async def _find_key_columns(self) -> list[Column]:
         """Return the columns of the key; none if one of them is missing."""
         columns = await self.schemas.describe_columns(self.name)
@@ -105,7 +109,7 @@ class TableCopy(SinkPart):
         if await self.schemas.describe_table(self.name) is None:
             return
         table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
-        table = table.read_exactly(self.db, Schema(), lambda *_: None, typed=True)
+        table = table.read_exactly(self.db, Schema(), self.schemas.context.count_changed_values, typed=True)
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)
         live = await self._select_live_rows()
@@ -122,8 +126,12 @@ class TableCopy(SinkPart):
     async def count_rows(self) -> int:
         if await self.schemas.describe_table(self.name) is None:
             return 0
-        table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
-        return await count_rows(self.db, table, await self._select_live_rows())
+        where = join_and([self.schemas.own_rows, *await self._select_live_rows()])
+        rows = f"FROM {self.schemas.quote_table(self.name)} WHERE {where.text}"
+        if self.copy.count_limit is not None:
+            rows = f"FROM (SELECT 1 AS one {rows} LIMIT {self.copy.count_limit:d}) AS first_rows"
+        [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
+        return int(count)
 
     async def _select_live_rows(self) -> list[SqlCondition]:
         columns = await self.schemas.describe_columns(self.name)

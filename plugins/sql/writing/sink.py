@@ -467,6 +467,10 @@ class SqlSink(
         async with self._open_copy(copy) as table:
             return 0 if table is None else await table.count_rows()
 
+    async def was_erased(self, copy: CopyContext) -> bool:
+        async with self._open_copy(copy) as table:
+            return table is not None and await table.was_erased()
+
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         await self._ensure_connected(copy.task)  # the state of the task must be complete
         await self.shutdown()  # the pool may have no second connection

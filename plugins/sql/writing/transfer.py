@@ -325,6 +325,8 @@ async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
                     await delete_rows(db, schemas.quote_table(name), references, where)
                 else:
                     await db.execute(f"DELETE {rows}", *where.values)
+                if not await db.fetch_rows(f"SELECT 1 FROM {schemas.quote_table(name)} LIMIT 1 OFFSET {count:d}"):
+                    await ownership.add_claim(name, TableClaim.ERASED)
         total += 0 if name in key_tables else int(count)
     return total
 
