@@ -346,16 +346,24 @@ def postgresql_logical() -> Iterator[str]:
         yield url
 
 
-@pytest.fixture(scope="session")
-def postgresql18_logical() -> Iterator[str]:
-    """The same with PostgreSQL 18."""
+@contextlib.contextmanager
+def run_postgresql18(*flags: str, primary: str = "") -> Iterator[str]:
+    """PostgreSQL 18 for logical replication. `primary`: the URL of a server, to start its standby with the slot `s`."""
     server = ROOT / ".venv-postgresql18/bin/postgres"
     if not server.exists():
         pytest.skip("PostgreSQL 18 is not installed: run `make servers`")
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        run_postgresql(Path(folder), *_LOGICAL_FLAGS, server=str(server)) as url,
-    ):
+    with tempfile.TemporaryDirectory() as folder:
+        if primary:
+            backup = [str(server.with_name("pg_basebackup")), "-d", f"{primary}/postgres", "-D", f"{folder}/data"]
+            subprocess.run([*backup, "-RNC", "--slot=s", "--checkpoint=fast"], check=True, capture_output=True)
+        with run_postgresql(Path(folder), *_LOGICAL_FLAGS, *flags, server=str(server)) as url:
+            yield url
+
+
+@pytest.fixture(scope="session")
+def postgresql18_logical() -> Iterator[str]:
+    """The same as `postgresql_logical`, with PostgreSQL 18."""
+    with run_postgresql18() as url:
         yield url
 
 

@@ -50,7 +50,7 @@ _TLS_PARAMETERS = {
 
 
 class _Url(msgspec.Struct, kw_only=True):
-    """The decoded parts of a server's URL. `host` is a list for a replica set. `files`: TLS file -> its path."""
+    """The decoded parts of a server's URL. `host` may list several servers. `files`: TLS file -> its path."""
 
     scheme: str
     user: str
@@ -177,7 +177,7 @@ def _is_mistyped_url(address: str) -> bool:
 
 
 def _split_url(match: re.Match[str]) -> _Url:
-    server = _SERVER.fullmatch(match["server"])
+    server = None if "," in match["server"] else _SERVER.fullmatch(match["server"])
     if "@" in match["path"] or (server is None and "@" in (match["query"] or "")):
         raise UsageError("the URL cannot be parsed; in a password, write / as %2F, ? as %3F, # as %23 and @ as %40")
     if (server is None and "," not in match["server"]) or (server and server["port"] and not _is_port(server["port"])):
@@ -207,6 +207,12 @@ def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
     url.path = f"/{quote(database, safe='')}"
     port = url.port or "5432"
     names = [url.host or "localhost"]
+    if "," in url.host:
+        servers = _list_postgresql_servers(url.host, url.port)
+        url.host = ",".join(f"{host}:{number}" for host, number in servers)
+        url.port = ""
+        names = [servers[0][0].strip("[]")]
+        port = servers[0][1]
     if url.host.startswith("/") or not (url.host or is_tunneled):
         folders = [url.host] if url.host else POSTGRESQL_SOCKET_FOLDERS
         _use_socket(url, [f"{folder.rstrip('/')}/.s.PGSQL.{port}" for folder in folders])
@@ -215,6 +221,16 @@ def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
     if not url.get_parameter("socket"):
         _find_postgresql_tls_files(url)
     url.password = url.password or get("PGPASSWORD") or _read_pgpass(names, port, database, url.user)
+
+
+def _list_postgresql_servers(hosts: str, ports: str) -> list[tuple[str, str]]:
+    """Pair libpq's list of hosts with their ports. `ports`: one for each host, or one for those that name none."""
+    names = hosts.split(",")
+    numbers = ports.split(",") if "," in ports else [ports] * len(names)
+    servers = [*filter(None, map(_SERVER.fullmatch, names))]
+    if not len(names) == len(numbers) == len(servers):
+        raise UsageError("list several servers as in postgresql://user@first:5432,second:5432/database")
+    return [(server["host"], server["port"] or port or "5432") for server, port in zip(servers, numbers, strict=True)]
 
 
 def _find_postgresql_tls_files(url: _Url) -> None:

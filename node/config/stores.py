@@ -33,7 +33,8 @@ def _check_sql_url(url: str) -> None:
     from plugins.sql.url import PasswordInUrl, parse_database_url
 
     try:
-        parse_database_url(url)
+        if (parsed := parse_database_url(url)).other_servers or parsed.roles:
+            raise ValueError("must name one host, without target_session_attrs")
     except PasswordInUrl:
         raise ValueError("without the parameter password: put it into the file that password_file names") from None
     except ValueError as error:

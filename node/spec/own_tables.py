@@ -106,10 +106,13 @@ def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tup
         return "file", root, posixpath.normpath(path), schema or "main"
     if (parts := urlsplit(url)).scheme not in _PORTS:
         return url, schema, table.get("connection")
-    host = "127.0.0.1" if parts.hostname == "localhost" else parts.hostname
-    default_port = _PORTS[parts.scheme]
+    listed = [urlsplit(f"//{server}") for server in parts.netloc.rpartition("@")[2].split(",")]
+    hosts = frozenset(
+        ("127.0.0.1" if server.hostname == "localhost" else server.hostname, server.port or _PORTS[parts.scheme])
+        for server in listed
+    )
     tunnel = connection.ssh.rpartition("@")[2] if connection and connection.ssh else None
-    server = tunnel, host, parts.port or default_port, parse_qs(parts.query).get("socket")
+    server = tunnel, hosts, parse_qs(parts.query).get("socket")
     database = unquote(parts.path.strip("/"))
     if parts.scheme.startswith("postgres"):
         return server, database or parts.username, schema or "public"

@@ -316,6 +316,7 @@ class LogFollower:
         step = batch.change
         assert step is not None
         needs_all = self._task.get_rules(table).needs_full_rows
+        needs_all = needs_all or (table in self._catalog and self._catalog[table].needs_full_rows)
         needs_all = needs_all or (self._task.mirrors and not step.load and not self._source.options.initial_snapshot)
         if not (needs_all or step.load):
             return

@@ -73,6 +73,8 @@ class TableInfo(NamedTuple):
         keyless: It has no key. Its pages then come from one snapshot, while the log waits. Afterwards the log must
             leave out the transactions that this snapshot contains.
         old_rows_remedy: How to make the log hold its whole rows before each change; "" if it does.
+        needs_full_rows: The sink may lack the earlier version of a changed row, as when an update brings it into a row
+            filter. Values that the log omits are therefore read from the table.
 
     """
 
@@ -82,6 +84,7 @@ class TableInfo(NamedTuple):
     warning: str = ""
     keyless: bool = False
     old_rows_remedy: str = ""
+    needs_full_rows: bool = False
 
 
 class TablePage(NamedTuple):

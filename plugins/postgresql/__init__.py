@@ -14,6 +14,8 @@
     catalog      notices changes that the log lacks
     replication  receives the log
     pgoutput     decodes it
+    visibility   tells which of its transactions a query sees
+    standby      follows it through failovers, and on standbys
 
 May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the modules directly below `plugins`.
 """

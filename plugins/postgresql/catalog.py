@@ -5,8 +5,11 @@ identity, its columns, a rewrite, its partitions, and the enums and composite ty
 between two looks, such as DETACH and ATTACH, the version includes the transaction that made it.
 
 Publishing a table must never make the application's statements fail. The server refuses UPDATE and DELETE on a
-published table or partition without a replica identity, and from version 18 on if that identity has a generated column.
-A new partition inherits the primary key, but not REPLICA IDENTITY, so a partitioned table needs a primary key.
+published table or partition without a replica identity, and from version 18 on if that identity has a generated column
+that is not published. A new partition inherits the primary key, but not REPLICA IDENTITY, so a partitioned table needs
+a primary key.
+
+The publication decides which columns and rows the log has. Loads and comparisons must read exactly those.
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -21,12 +24,17 @@ from plugins.postgresql.pgoutput import LogColumn
 from plugins.postgresql.types import FIRST_USER_OID
 from plugins.sql.database import PLACEHOLDER, Database
 
+GENERATED_VERSION = 180_000
+"""The first version that can publish stored generated columns."""
 MAX_STATEMENTS = 5
 """In one remedy. If more partitions need one, the next check names them."""
 
 
 class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
-    """`changed_by`: the transaction that changed its definition last."""
+    """`changed_by`: the transaction that changed its definition last.
+
+    `is_published`: the log has it, or will once the table is in the publication.
+    """
 
     name: str
     type: int
@@ -34,6 +42,7 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     dimensions: int
     is_generated: bool
     changed_by: str
+    is_published: bool
 
 
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
@@ -71,8 +80,8 @@ class CatalogTable(msgspec.Struct, frozen=True):
     `published_through`: if the publication does not list it, the entries that lead to it through a schema or a parent.
     `toast`: the id of its table of large values, or 0. `publication_changed_by`: see `PUBLICATION_CHANGED_BY`.
     `partition_key`: the columns by which it and its partitions are partitioned; None stands for an expression.
-    `checks_generated`: the server refuses changes to a published table whose replica identity has a generated column.
-    `publishes_generated`: the publication includes generated columns.
+    `checks_generated`: the server refuses changes to a published table whose replica identity has a generated column
+    that is not published. `row_filter`: the SQL condition for the rows that are published; "" for all.
     """
 
     name: str
@@ -84,7 +93,6 @@ class CatalogTable(msgspec.Struct, frozen=True):
     primary_key: PrimaryKey | None
     partition_key: list[str | None]
     checks_generated: bool
-    publishes_generated: bool
     columns: list[CatalogColumn]
     dropped_columns: int
     partitions: list[CatalogPartition]
@@ -93,7 +101,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
     published_through: str | None
     toast: int
     publication_changed_by: str | None
-    is_filtered: bool
+    row_filter: str
     is_owned: bool
     is_readable: bool
     hides_rows: bool
@@ -101,9 +109,23 @@ class CatalogTable(msgspec.Struct, frozen=True):
 
     @property
     def log_columns(self) -> list[LogColumn]:
-        return [
-            LogColumn(column.name, column.type, column.modifier) for column in self.columns if not column.is_generated
-        ]
+        return [LogColumn(column.name, column.type, column.modifier) for column in self.columns if column.is_published]
+
+    def explain_unpublished_columns(self) -> dict[str, str]:
+        """Map each column that the log lacks to the reason."""
+        reasons = {True: "it is generated, and so is not in the log", False: "the publication leaves it out"}
+        return {column.name: reasons[column.is_generated] for column in self.columns if not column.is_published}
+
+    def describe_omissions(self) -> str:
+        """Say what a copy lacks; "" if nothing."""
+        omissions = []
+        if generated := self._generated:
+            omissions.append(f"the generated columns {', '.join(sorted(generated))}, which are not in the log")
+        if unlisted := self.explain_unpublished_columns().keys() - generated:
+            omissions.append(f"the columns {', '.join(sorted(unlisted))}, which the publication leaves out")
+        if self.row_filter:
+            omissions.append(f"the rows outside of the publication's row filter {self.row_filter}")
+        return f"its copy lacks {', and '.join(omissions)}" if omissions else ""
 
     def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
         """Check that the key and the columns of an `earlier` description are unchanged."""
@@ -134,15 +156,14 @@ class CatalogTable(msgspec.Struct, frozen=True):
             return f"the user may not read it; run `GRANT SELECT ON {self.quoted} TO {self.user}`"
         if self.hides_rows:
             return f"row-level security hides some rows; run `ALTER ROLE {self.user} BYPASSRLS`, or exclude the table"
-        if self.publishes_generated and self._generated:
-            return "the publication includes generated columns; use one without publish_generated_columns"
-        if self.is_filtered:
-            return "the publication leaves out some of its rows or columns; add the whole table to it"
+        if lacking := self.explain_unpublished_columns().keys() & self.key:
+            return f"the publication leaves out its key column {min(lacking)}; add that to the column list"
         return ""
 
     @property
     def _generated(self) -> set[str]:
-        return {column.name for column in self.columns if column.is_generated}
+        """The generated columns that the log lacks."""
+        return {column.name for column in self.columns if column.is_generated and not column.is_published}
 
     @property
     def _allows_full_identity(self) -> bool:
@@ -228,7 +249,7 @@ async def read_tables(db: Database, schema: str | None, names: Sequence[str], pu
     schemas = [real_schema for real_schema, _ in located]
     async with db.transaction(read_only=True):
         await db.execute("SET LOCAL jit = off")  # compiling would take far longer than the query
-        rows = await db.fetch_rows(_TABLES, publication, names, schemas, [table for _, table in located])
+        rows = await db.fetch_rows(_TABLES, names, schemas, [table for _, table in located], publication)
     return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
 
 
@@ -237,12 +258,11 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
 
     The publication may have omitted changes for a while, so a change of its options causes a load.
     """
-    generated = ", ".join(column.name for column in table.columns if column.is_generated)
     parts = table.partitions if table.kind == "p" else []
     lists: list[list[Any]] = [
         [
             table.dropped_columns,
-            *((column.name, column.type, column.modifier, column.is_generated) for column in table.columns),
+            *((column.name, column.type, column.modifier, column.is_published) for column in table.columns),
         ],
         [(part.oid, part.file, part.attached_by) for part in parts],
         table.type_parts,
@@ -259,9 +279,16 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
         [table.oid, table.key],
     ]
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
-    warning = generated and f"its copy lacks the generated columns {generated}, which are not in the log"
     remedy = table.explain_old_rows()
-    return TableInfo(version, reload, table.find_problem(), warning, keyless=not table.key, old_rows_remedy=remedy)
+    return TableInfo(
+        version,
+        reload,
+        table.find_problem(),
+        table.describe_omissions(),
+        keyless=not table.key,
+        old_rows_remedy=remedy,
+        needs_full_rows=bool(table.row_filter),
+    )
 
 
 def parse_identity(version: list[Any]) -> tuple[int, list[str]]:
@@ -287,7 +314,7 @@ async def _find_reload(
         # values, whereas TRUNCATE and VACUUM FULL keep that table.
         return Reload(table.name, "it was rewritten, so it may have been unlogged for a while", compatible=True)
     filled = {name for partition in table.partitions for name in partition.filled}
-    if any(column.name in filled for column in table.columns[known[3][0] - 1 :]):
+    if any(column.is_published and column.name in filled for column in table.columns[known[3][0] - 1 :]):
         return Reload(table.name, "a column was added with a default", compatible=True)
     added = {oid: file for oid, file, _ in lists[1][known[4][0] :]}
     was_emptied = any(oid != file for oid, file in added.items())
@@ -330,13 +357,21 @@ _PUBLISHED_THROUGH = """(
       AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid, refobjid) = (
         listing.classid, listing.objid, home.refclassid, home.refobjid))) AS entries(entry))"""
 """It changes if a schema or a parent leaves the publication and returns, or if the table leaves these and returns."""
+_LOGS_GENERATED = f"current_setting('server_version_num')::int >= {GENERATED_VERSION}"
+_IS_PUBLISHED = f"""((attgenerated = '' OR attgenerated = 's' AND {_LOGS_GENERATED}) AND coalesce(
+  published.names ? attname::text, attgenerated = '' OR NOT EXISTS (SELECT FROM publication WHERE generated = 'n')))"""
+"""Whether the log has a column. If the publication does not exist yet, the answer is for one that we would create."""
 _TABLES = f"""
-WITH publication AS (
+WITH wanted(label, space, title) AS (
+  SELECT * FROM unnest({PLACEHOLDER}::text[], {PLACEHOLDER}::name[], {PLACEHOLDER}::name[])),
+publication AS (
   SELECT oid, pubname, {PUBLICATION_CHANGED_BY} AS changed_by,
     to_jsonb(pg_publication) ->> 'pubgencols' AS generated
   FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
 published AS MATERIALIZED (
-  SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = (SELECT pubname FROM publication))
+  SELECT schemaname, tablename, to_jsonb(listed) -> 'attnames' AS names, to_jsonb(listed) ->> 'rowfilter' AS row_filter
+  FROM pg_publication_tables AS listed
+  WHERE pubname = (SELECT pubname FROM publication) AND tablename IN (SELECT title FROM wanted))
 SELECT json_build_object(
   'name', wanted.label, 'quoted', format('%I.%I', nspname, relname), 'oid', t.oid::int8, 'kind', relkind::text,
   'identity', {_IDENTITY.format("t")},
@@ -353,10 +388,9 @@ SELECT json_build_object(
       SELECT t.oid WHERE t.relkind = 'p' UNION ALL SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id)
     SELECT DISTINCT attname FROM tree JOIN pg_partitioned_table ON partrelid = id CROSS JOIN unnest(partattrs) AS number
     LEFT JOIN pg_attribute ON attrelid = id AND attnum = number ORDER BY 1),
-  'checks_generated', current_setting('server_version_num')::int >= 180000,
-  'publishes_generated', EXISTS (SELECT FROM publication WHERE generated = 's'),
+  'checks_generated', {_LOGS_GENERATED},
   'columns', ARRAY(SELECT json_build_array(attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
-                                           xmin::text)
+                                           xmin::text, {_IS_PUBLISHED})
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(
@@ -381,16 +415,20 @@ SELECT json_build_object(
         SELECT typrelid FROM pg_type WHERE oid = ANY(ARRAY(SELECT id FROM used)))) UNION ALL
       SELECT oid, xmin || ' ' || enumlabel FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT id FROM used))
     ) AS parts(age, part) ORDER BY age),
-  'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
+  'membership', CASE WHEN published.tablename IS NOT NULL THEN coalesce(member.oid::int8, 0) END,
   'published_through', CASE WHEN member.oid IS NULL THEN {_PUBLISHED_THROUGH} END, 'toast', reltoastrelid::int8,
   'publication_changed_by', (SELECT changed_by FROM publication),
-  'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
+  'row_filter', coalesce(published.row_filter, ''),
   'is_owned', pg_has_role(relowner, 'USAGE'),
-  'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE, -- NULL if it was dropped just now
+  'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE -- NULL if it was dropped just now
+    OR t.relreplident <> 'f' AND NOT EXISTS (
+      SELECT FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND {_IS_PUBLISHED}
+         AND NOT has_column_privilege(t.oid, attnum, 'SELECT')),
   'hides_rows', row_security_active(t.oid), 'user', quote_ident(current_user))::text
-FROM unnest({PLACEHOLDER}::text[], {PLACEHOLDER}::name[], {PLACEHOLDER}::name[]) AS wanted(label, space, title)
+FROM wanted
 JOIN pg_namespace ON nspname = coalesce(wanted.space, current_schema())
 JOIN pg_class AS t ON relnamespace = pg_namespace.oid AND relname = wanted.title
 LEFT JOIN pg_publication_rel AS member ON prrelid = t.oid AND prpubid = (SELECT oid FROM publication)
+LEFT JOIN published ON (schemaname, tablename) = (nspname, relname)
 WHERE relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY nspname, relname"""
 _FILLED_PARTITIONS = f"SELECT 1 FROM unnest({PLACEHOLDER}::oid[]) AS id WHERE pg_relation_size(id) > 0 LIMIT 1"

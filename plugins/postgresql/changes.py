@@ -7,6 +7,13 @@ the two first.
 The slot may also be behind the position, after a crash of the server or of a node. So is the slot of a server that was
 restored from a copy of its files, whose log has since taken another course. To tell these apart, the log is read from
 the slot's position. The last transaction before our position must be the one that `origin` names.
+
+A position's `origin` has these entries:
+
+    slot, system, timeline, standby   the slot, and the server as it was when the log was opened
+    commit                            the position and the time of the last commit that was read
+    begun                             the position of the commit of the last transaction that was begun
+    fetched                           table -> the end of the log when values were last read from the table
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -14,14 +21,22 @@ import asyncio
 import contextlib
 import functools
 import hashlib
-import re
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Any, NamedTuple, Self, cast
+from typing import Annotated, Any, cast
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectError, Permanent, PluginContext, PositionMoved, Schema
+from collect_node.plugin import (
+    CollectContext,
+    CollectError,
+    Permanent,
+    PluginContext,
+    PositionMoved,
+    Record,
+    Retryable,
+    Schema,
+)
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
@@ -31,9 +46,17 @@ from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
 from plugins.postgresql.dialect import DIALECT, Postgresql
 from plugins.postgresql.pgoutput import START, LogRelation, RowDecoder
-from plugins.postgresql.replication import ReplicationStream
+from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_lsn
 from plugins.postgresql.slot import ReplicationSlot
+from plugins.postgresql.standby import (
+    LOG_END,
+    SERVER_START,
+    build_promotion_error,
+    explain_held_log,
+    find_fork,
+)
 from plugins.postgresql.values import choose_output_decoder
+from plugins.postgresql.visibility import WAIT_SECONDS, LoadSnapshot, Snapshot, wait_for_primary, wait_for_writers
 from plugins.row_security import HIDDEN_ROWS
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Database
@@ -45,8 +68,8 @@ from plugins.table_names import ALL_SCHEMAS, qualify_name
 EVENTS_PER_READ = 1000
 BYTES_PER_READ = 1 << 20
 """`read_events` returns at the first commit after either, or within a transaction at four times as much."""
-WAIT_SECONDS = 0.05
-"""The time between two looks at transactions that must end first."""
+SLOT_NOTICE_SECONDS = 20.0
+"""How long a standby may take to create a slot before the user is told. A busy primary lets it finish within 15 s."""
 MAX_PAGE_HEADER = 40
 """Bytes by which the place of the next record of the log may be ahead of the end of the last."""
 _REDEFINED = "its name, its columns or its key have changed"
@@ -80,22 +103,6 @@ class PostgresqlChangesOptions(SqlChangesOptions):
             raise InvalidOption("temporary_slot", problem, remedy="remove one of them")
 
 
-class _Snapshot(NamedTuple):
-    """Which transactions a query sees. Their ids have 32 bits, as in the log."""
-
-    next_id: int
-    running: frozenset[int]
-
-    @classmethod
-    async def read(cls, db: Database) -> Self:
-        [[text]] = await db.fetch_rows("SELECT pg_current_snapshot()::text")
-        _, next_id, *running = (int(number) & 0xFFFF_FFFF for number in re.findall(r"\d+", text))
-        return cls(next_id, frozenset(running))
-
-    def sees(self, xid: int) -> bool:
-        return (xid - self.next_id) & 0x8000_0000 != 0 and xid not in self.running
-
-
 class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     """Changes of the tables of a PostgreSQL database. Each record is a row as it is after the change."""
 
@@ -116,23 +123,44 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """The tables that the last messages have described. Before a change of a partition, its root precedes it."""
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
-        self._loaded: dict[str, tuple[_Snapshot, int]] = {}
-        """A table without a key -> the snapshot of its load, and a position after all transactions in that."""
+        self._loaded: dict[str, LoadSnapshot] = {}
+        """A table without a key -> the snapshot of its load."""
+        self._reloads: dict[str, Reload] = {}
+        """The loads that the next look at the catalogue will request."""
+        self._server_start: str | None = None
+        """Identifies the server whose log is read."""
+        self._held_log = ""
+        """What the user was last told about a server that holds back its log."""
         self._recent = deque[int](maxlen=100_000)
         """The ids of the latest transactions that may not be visible yet."""
         self._lsn = 0
         self._commit_time = 0.0
         self._changed_at = ""
         self._origin: dict[str, Any] = {}
-        """That of the position. "commit": the position and the time of the last commit that was read."""
+        """That of the position."""
         self._replayed: list[Any] | None = None
-        """The same for the part of the log that is read again. None: that part has ended."""
+        """The last commit in the part of the log that is read again. None: that part has ended."""
         self._begun: tuple[int, int] | None = None
         """The position of the commit and the id of the transaction that is being read."""
 
     def _name_slot(self, owner: str, name: str = "") -> ReplicationSlot:
         name = name or _derive_slot_name(owner)
         return ReplicationSlot(name, self.options.publication or name, not self.options.publication)
+
+    async def open_connection(self) -> Database:
+        db = await super().open_connection()
+        try:
+            await self._require_same_server(db)
+        except BaseException:
+            await db.close()
+            raise
+        return db
+
+    async def _require_same_server(self, db: Database) -> None:
+        """An address may lead to several servers. Rows must come from the one whose log is read."""
+        if self._server_start is not None and (await db.fetch_rows(SERVER_START))[0][0] != self._server_start:
+            problem = "the server has restarted, or the URL leads to several servers in turn"
+            raise Retryable(f"{db.label}: {problem}", code="unreachable")
 
     async def release(self, owner: str, slot: str) -> None:
         if slot not in ("", _derive_slot_name(owner)):  # the task was restored under another name
@@ -215,12 +243,16 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             log = cast("Postgresql", await connect_database(self.context, pooled=False, replication=True))
             self._stream = stream = ReplicationStream(log, self.options.timeout)
             system, timeline, end, _ = await stream.run_command("IDENTIFY_SYSTEM")
-            origin = {"slot": slot.name, "system": system, "timeline": timeline}
+            [self._server_start] = await stream.run_command(SERVER_START)
+            await self._require_same_server(db)
+            is_standby = await db.is_standby()
+            origin = {"slot": slot.name, "system": system, "timeline": timeline, "standby": is_standby}
             if position is None:
                 risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
                 position = ChangePosition(log=await self._create_slot(db, stream), origin=origin, warnings=risks)
-            elif gap := await self._find_gap(db, position, origin, _parse_lsn(end), exact=context.changes.exact_resume):
+            elif gap := await self._find_gap(db, position, origin, parse_lsn(end), exact=context.changes.exact_resume):
                 raise self._explain_gap(f"{db.label}: {gap}")
+            position.origin.update(origin)
             last = position.origin.get("commit")
             start = min(position.log, await slot.take_over(db) or 0) if last else position.log
         if last and start < position.log:
@@ -229,7 +261,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._origin = position.origin
         publication = log.quote_name(slot.publication).replace("'", "''")
         options = f"proto_version '1', publication_names '{publication}'"
-        await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {_format_lsn(start)} ({options})")
+        await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {format_lsn(start)} ({options})")
         return position
 
     def _explain_gap(self, gap: str) -> Permanent:
@@ -244,22 +276,47 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if not await self._slot.has_publication(db):
             await self._slot.drop(db)
             await self._slot.create_publication(db)
+        else:
+            await self._slot.renew_options(db)  # the server may have been upgraded
         if (confirmed := await self._slot.take_over(db)) is not None:
             return max(confirmed, await self.find_log_end())
-        temporary = " TEMPORARY" * self.options.temporary_slot
-        command = f"CREATE_REPLICATION_SLOT {self._slot.name}{temporary} LOGICAL pgoutput NOEXPORT_SNAPSHOT"
-        return _parse_lsn((await stream.run_command(command))[1])
+        command = await self._slot.format_creation(db, is_temporary=self.options.temporary_slot)
+        creation = asyncio.create_task(stream.run_command(command))
+        try:
+            await self._wait_for_primary_snapshot(db, creation)
+            return parse_lsn((await creation)[1])
+        finally:
+            creation.cancel()
+            await asyncio.gather(creation, return_exceptions=True)
+
+    async def _wait_for_primary_snapshot(self, db: Database, creation: asyncio.Task[Any]) -> None:
+        """A standby completes a slot when the primary logs its open transactions, which an idle one never does."""
+        await asyncio.wait([creation], timeout=SLOT_NOTICE_SECONDS)
+        if not creation.done() and await db.is_standby():
+            await self.context.alert(
+                f"{db.label}: the standby cannot create the replication slot until the open transactions of the "
+                "primary have ended; if the primary is idle, run `SELECT pg_log_standby_snapshot()` there"
+            )
 
     async def _find_gap(
         self, db: Database, position: ChangePosition, origin: dict[str, Any], end: int, *, exact: bool
     ) -> str:
-        """Say why the log cannot be continued at a position; "" if it can."""
+        """Say why the log cannot be continued at a position; "" if it can. Raises Retryable if it may be later."""
         if origin["system"] != position.origin["system"]:
             return "it is another server than in the last run"
-        if origin["timeline"] != position.origin["timeline"] or end + MAX_PAGE_HEADER < position.log:
-            return "the server has failed over, or was restored from a backup"
-        if (confirmed := await self._slot.take_over(db)) is None:
-            return f"the replication slot {self._slot.name} was dropped, or has exceeded max_slot_wal_keep_size"
+        confirmed = await self._slot.take_over(db)
+        if origin["standby"] and confirmed is None and not position.origin.get("standby"):
+            raise build_promotion_error(db)
+        has_failed_over = origin["timeline"] != position.origin["timeline"]
+        if has_failed_over and (gap := await self._cross_fork(position, origin["timeline"])):
+            return gap
+        if confirmed is None:
+            return self._explain_lost_slot(has_failed_over=has_failed_over, is_standby=origin["standby"])
+        if end + MAX_PAGE_HEADER < position.log and origin["standby"]:
+            problem = "the standby is behind the position of the task; let it catch up with its primary"
+            raise Retryable(f"{db.label}: {problem}", code="unreachable")
+        if end + MAX_PAGE_HEADER < position.log:
+            return "the server was restored from a backup"
         if not await self._slot.has_publication(db):
             return f"the publication {self._slot.publication} was dropped"
         if exact and confirmed > position.log:
@@ -270,6 +327,33 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 raise PositionMoved(None)
             return f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
         return ""
+
+    async def _cross_fork(self, position: ChangePosition, timeline: str) -> str:
+        """Say why a position does not lie before the server's `timeline`. If it does, note the tables to load again."""
+        assert self._stream is not None
+        origin = position.origin
+        if (fork := await find_fork(self._stream, origin["timeline"], timeline)) is None:
+            return f"the server is on timeline {timeline}, which does not continue timeline {origin['timeline']}"
+        if origin.get("standby"):  # it has sent only what it had replayed, also while it changed its timeline
+            return ""
+        if (reached := origin["begun"] + 1 if position.delivered else position.log) > fork:
+            return (
+                f"the server has failed over or was restored at {format_lsn(fork)}, but the task had read the old "
+                f"primary up to {format_lsn(reached)}. The copy may be the only place that has its last transactions"
+            )
+        ahead = {name for name, lsn in origin.get("fetched", {}).items() if lsn > fork}
+        for name in ahead | {name for name, state in position.tables.items() if state.load}:
+            self._reloads[name] = Reload(name, "the server has failed over while its rows were read", compatible=True)
+        return ""
+
+    def _explain_lost_slot(self, *, has_failed_over: bool, is_standby: bool) -> str:
+        slot = f"the replication slot {self._slot.name}"
+        if is_standby:
+            return f"the standby lacks {slot}; a VACUUM invalidates it unless hot_standby_feedback is on"
+        if has_failed_over:
+            condition = "a standby has it from PostgreSQL 17 on, with sync_replication_slots = on"
+            return f"the server has failed over or was restored, and lacks {slot} ({condition})"
+        return f"{slot} was dropped, or has exceeded max_slot_wal_keep_size"
 
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         assert self._stream is not None
@@ -327,6 +411,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 lsn, committed, xid = pgoutput.parse_begin(data)
                 self._commit_time = committed.timestamp()
                 self._begun = (lsn, xid)
+                self._origin["begun"] = lsn
                 self._changed_at = committed.isoformat().replace("+00:00", "Z")
                 self._recent.append(xid)
             case pgoutput.COMMIT:
@@ -376,10 +461,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """Check whether the load of a table without a key contains the current transaction."""
         if table not in self._loaded or self._begun is None:
             return False
-        snapshot, end = self._loaded[table]
-        if self._begun[0] > end:
+        load = self._loaded[table]
+        if self._begun[0] > load.end:
             del self._loaded[table]
-        return self._begun[0] <= end and snapshot.sees(self._begun[1])
+        if (is_loaded := load.contains(*self._begun)) is None:
+            self._reloads[table] = Reload(table, "it has no key, and was changed just as its load began")
+        return is_loaded is not False
 
     async def _create_decoder(self, oid: int, events: list[Event]) -> RowDecoder | None:
         """Return the decoder for the columns that a table has at this place of the log. None: it is not followed."""
@@ -421,7 +508,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def find_log_end(self) -> int:
         """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
         async with self.borrow_connection() as db:
-            [[end]] = await db.fetch_rows("SELECT pg_current_wal_insert_lsn() - '0/0'")
+            [[end, is_standby]] = await db.fetch_rows(f"SELECT {LOG_END} - '0/0', pg_is_in_recovery()")
+            if is_standby:
+                return int(end)
             if end == self._lsn or (end - self._lsn <= MAX_PAGE_HEADER and self._lsn % 1024 == 0):
                 return self._lsn
             await db.execute("SET LOCAL synchronous_commit = local; SELECT pg_current_xact_id()")
@@ -437,7 +526,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """A commit is in the log, but not visible, while it waits for a synchronous standby."""
         while self._recent:
             async with self.borrow_connection() as db:
-                snapshot = await _Snapshot.read(db)
+                snapshot = await Snapshot.read(db)
             if all(map(snapshot.sees, self._recent)):
                 self._recent.clear()
                 self._recent.extend(self._begun[1:] if self._begun else ())
@@ -461,6 +550,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 tables = await self._read_tables(db, names)
             describe = postgresql_catalog.describe_table
             infos = {table.name: await describe(db, table, known.get(table.name)) for table in tables}
+            await self._report_held_log(db)
+        fetched = self._origin.pop("fetched", {})
+        if fetched := {name: lsn for name, lsn in fetched.items() if lsn > self._lsn}:
+            self._origin["fetched"] = fetched
         before = self._tables
         self._tables = {table.oid: table for table in tables}
         gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
@@ -469,26 +562,44 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             oid: decoder for oid, decoder in self._decoders.items() if before.get(oid) == self._tables.get(oid)
         }
         for table in tables:
+            if (reload := self._reloads.pop(table.name, None)) and not infos[table.name].reload:
+                infos[table.name] = infos[table.name]._replace(reload=reload)
             if table.name in known and not table.has_only_gained_columns(before.get(table.oid, table)):
                 infos[table.name] = infos[table.name]._replace(reload=Reload(table.name, _REDEFINED))
             if table.membership is None and not infos[table.name].problem:
                 infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
         return infos
 
+    async def _report_held_log(self, db: Database) -> None:
+        reason = await explain_held_log(db, self._slot.name)
+        if reason and reason != self._held_log:
+            await self.context.alert(f"{db.label}: {reason}")
+        self._held_log = reason
+
     async def describe_relation(self, db: Database, table: str) -> Relation:
-        tables = await self._read_tables(db, [table])
-        key = tables[0].key if tables else []
-        if problem := next((known.find_problem() for known in tables if known.hides_rows), ""):
-            raise Permanent(f"table {table}: {problem}", code=HIDDEN_ROWS)  # the log would not hide them
+        """The relation has only the columns and the rows that the publication includes."""
+        known = next(iter(await self._read_tables(db, [table])), None)
+        if known and known.hides_rows:  # the log would not hide them
+            raise Permanent(f"table {table}: {known.find_problem()}", code=HIDDEN_ROWS)
+        key = known.key if known else []
         described = await relation.describe_table(db, self.options.schema, table, key, children=False)
-        generated = (await db.read_write_rules(self.options.schema, table)).generated
-        columns = {name: column for name, column in described.columns.items() if name not in generated}
-        return replace(described, columns=columns, primary_key=tuple(key), keyless=not key)
+        unpublished = known.explain_unpublished_columns() if known else {}
+        columns = {name: column for name, column in described.columns.items() if name not in unpublished}
+        described = replace(described, columns=columns, primary_key=tuple(key), keyless=not key)
+        return described.filter_rows(known.row_filter) if known and known.row_filter else described
 
     async def list_unread_columns(self, stream: str) -> dict[str, str]:
         async with self.borrow_connection() as db:
-            generated = (await db.read_write_rules(self.options.schema, stream)).generated
-        return dict.fromkeys(sorted(generated), "it is generated, and so is not in the log")
+            tables = await self._read_tables(db, [stream])
+        return tables[0].explain_unpublished_columns() if tables else {}
+
+    async def fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
+        """The values may come from transactions that the log has yet to deliver, and that a failover may lose."""
+        rows = await super().fetch_rows(table, keys)
+        async with self.borrow_connection() as db:
+            [[end]] = await db.fetch_rows(f"SELECT {LOG_END} - '0/0'")
+        self._origin.setdefault("fetched", {})[table] = int(end)
+        return rows
 
     async def prepare_load(self, table: str) -> list[Any]:
         """A transaction that changed the table before it was published may still be open."""
@@ -497,29 +608,29 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             part.oid for followed in self._tables.values() if followed.name == table for part in followed.partitions
         ]
         async with self.borrow_connection() as db:
-            if await _wait_for_writers(db, oids):
-                await self._slot.reset_decoder_cache(db)
-                await _wait_for_writers(db, oids)
+            if self._origin.get("standby"):
+                await wait_for_primary(db)
+            if await wait_for_writers(db, oids):
+                await self._slot.renew_options(db)
+                await wait_for_writers(db, oids)
         return await super().prepare_load(table)
 
     async def begin_snapshot(self, db: Postgresql, table: str) -> None:
         await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         await db.execute(f"LOCK TABLE {db.quote_table(self.options.schema, table)} IN ACCESS SHARE MODE")
-        snapshot = await _Snapshot.read(db)
-        self._loaded[table] = snapshot, await self.find_log_end()
+        replayed = await self._find_replayed_position() if self._origin.get("standby") else None
+        snapshot = await Snapshot.read(db)
+        self._loaded[table] = LoadSnapshot(snapshot, await self.find_log_end() + MAX_PAGE_HEADER, replayed)
+
+    async def _find_replayed_position(self) -> int | None:
+        """Return how far the standby has replayed its log; None if it has been promoted."""
+        async with self.borrow_connection() as db:
+            rows = await db.fetch_rows("SELECT pg_last_wal_replay_lsn() - '0/0' WHERE pg_is_in_recovery()")
+        return int(rows[0][0]) if rows else None
 
 
 def _derive_slot_name(owner: str) -> str:
     return f"collect_{hashlib.blake2b(owner.encode(), digest_size=8).hexdigest()}"
-
-
-async def _wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
-    """Wait until the transactions have ended that are changing these tables now. Returns whether there were any."""
-    writers = first = {writer for (writer,) in await db.fetch_rows(_WRITERS, oids)}
-    while writers:
-        await asyncio.sleep(WAIT_SECONDS)
-        writers = writers & {writer for (writer,) in await db.fetch_rows(_WRITERS, oids)}
-    return bool(first)
 
 
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
@@ -533,19 +644,8 @@ def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
     return {*key} <= {*logged.identity} if has_old_rows else {*key} == {*logged.identity}
 
 
-def _parse_lsn(text: str | None) -> int:
-    high, low = str(text).split("/")
-    return int(high, 16) << 32 | int(low, 16)
-
-
-def _format_lsn(lsn: int) -> str:
-    return f"{lsn >> 32:X}/{lsn & 0xFFFF_FFFF:X}"
-
-
 _SLOT_SIZE = f"""
-SELECT greatest(0, pg_current_wal_lsn() - confirmed_flush_lsn), pg_current_wal_lsn() - restart_lsn
-FROM pg_replication_slots WHERE slot_name = {PLACEHOLDER} AND restart_lsn IS NOT NULL"""
-_WRITERS = f"""
-SELECT virtualtransaction FROM pg_locks
-WHERE relation = ANY({PLACEHOLDER}::oid[]) AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND granted
-  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+SELECT greatest(0, written - confirmed_flush_lsn), greatest(0, written - restart_lsn)
+FROM pg_replication_slots,
+     coalesce(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END) AS written
+WHERE slot_name = {PLACEHOLDER} AND restart_lsn IS NOT NULL"""

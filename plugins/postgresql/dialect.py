@@ -255,6 +255,11 @@ class Postgresql(ServerDatabase):
                 raise
             return ()
 
+    async def is_standby(self) -> bool:
+        """Use the simple protocol, because a replication connection has no other. It returns only a row count."""
+        async with self.guard_call():
+            return bool(await self._connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
+
     async def explain_hidden_transactions(self) -> str:
         [[is_standby, sees_locks]] = await self.fetch_rows(
             "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
@@ -1172,6 +1177,7 @@ DIALECT = Dialect(
     port=5432,
     case_sensitive=True,
     has_schemas=True,
+    has_standbys=True,
     create_database=Postgresql,
     choose_column=postgresql_types.choose_column,
     row_encoding=Postgresql.row_encoding,

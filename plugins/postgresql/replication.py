@@ -155,6 +155,15 @@ class ReplicationStream(asyncio.Protocol):
             await self._db.close()
 
 
+def parse_lsn(text: str | None) -> int:
+    high, low = str(text).split("/")
+    return int(high, 16) << 32 | int(low, 16)
+
+
+def format_lsn(lsn: int) -> str:
+    return f"{lsn >> 32:X}/{lsn & 0xFFFF_FFFF:X}"
+
+
 def _parse_row(body: bytes) -> list[str | None]:
     values = list[str | None]()
     offset = 2

@@ -12,7 +12,8 @@ import dataclasses
 from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
-from plugins.postgresql.catalog import PUBLICATION_CHANGED_BY, CatalogTable, read_tables
+from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
+from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
 from plugins.sql.database import PLACEHOLDER, Database
 
 MIN_VERSION = 130_000
@@ -37,18 +38,22 @@ class ReplicationSlot:
         publication = await db.fetch_rows(_PUBLICATION, self.publication)
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables if table.is_safe_to_publish)
         name = "collect" if self.owns_publication else db.quote_name(self.publication)
-        create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_OPTIONS})`"
+        create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_format_options(version)})`"
         may_publish = may_create and all(table.is_owned or table.membership is not None for table in tables)
+        place = " on the primary" if standby else ""
         checks = {
             "it needs PostgreSQL 13 or later": version >= MIN_VERSION,
-            "the server is a standby; connect to the primary": not standby,
+            "the server is a standby, which needs PostgreSQL 16 or later; connect to the primary": not standby
+            or version >= STANDBY_VERSION,
+            f"the server is a standby, so the publication must come from the primary; run {create} there, and set "
+            'publication = "collect"': not (standby and self.owns_publication) or publication,
             f"wal_level is {level}; run `ALTER SYSTEM SET wal_level = logical`, and restart the server": level
             == "logical",
             f"the user may not replicate; run `ALTER ROLE {user} REPLICATION`": may_replicate,
             "all replication slots are taken; drop one, or raise max_replication_slots and restart": slots,
             f"the user may not publish the tables; let an administrator run {create}, and set publication = "
-            f'"collect"': not self.owns_publication or publication or may_publish,
-            f"the publication {name} does not exist; run {create}": self.owns_publication or publication,
+            f'"collect"': not self.owns_publication or publication or may_publish or standby,
+            f"the publication {name} does not exist; run {create}{place}": self.owns_publication or publication,
             f"the publication {name} omits changes; run `ALTER PUBLICATION {name} SET (publish = 'insert, update, "
             f"delete, truncate', {_OPTIONS})`": all(
                 complete and (via_root or all(table.kind == "r" for table in tables))
@@ -59,13 +64,15 @@ class ReplicationSlot:
 
     async def list_risks(self, db: Database, *, is_temporary: bool) -> list[str]:
         """Name the settings with which a slot can harm the source."""
-        [[limit, standbys, publishes_new]] = await db.fetch_rows(_RISKS, self.publication)
+        [[limit, standbys, lacks_feedback, publishes_new]] = await db.fetch_rows(_RISKS, self.publication)
         risks = {
             "max_slot_wal_keep_size is unlimited, so the slot can fill the server's disk while no node reads it; to "
             "limit that, run `ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'; SELECT pg_reload_conf()`": limit == "-1"
             and not is_temporary,
             "synchronous_standby_names has `*`, so commits of the application may wait for this task; name the "
             "standbys there": "*" in standbys,
+            "hot_standby_feedback is off, so a VACUUM on the primary can invalidate the slot on this standby; run "
+            "`ALTER SYSTEM SET hot_standby_feedback = on; SELECT pg_reload_conf()`": lacks_feedback,
             f"the publication {self.publication} includes tables that are created later, so UPDATE and DELETE will "
             "fail on a new table without a primary key; use a publication that lists its tables": publishes_new,
         }
@@ -75,7 +82,8 @@ class ReplicationSlot:
         return bool(await db.fetch_rows(_PUBLICATION, self.publication))
 
     async def create_publication(self, db: Database) -> None:
-        await db.execute(f"CREATE PUBLICATION {db.quote_name(self.publication)} WITH ({_OPTIONS})")
+        options = _format_options(await _read_version(db))
+        await db.execute(f"CREATE PUBLICATION {db.quote_name(self.publication)} WITH ({options})")
 
     async def update_publication(self, db: Database, tables: Sequence[CatalogTable]) -> dict[str, str]:
         """Publish exactly those of the tables that can be followed. Returns the others that are missing, with why."""
@@ -124,24 +132,32 @@ class ReplicationSlot:
             return error
         return None
 
-    async def reset_decoder_cache(self, db: Database) -> None:
-        """Make the server forget which tables are published.
+    async def renew_options(self, db: Database) -> None:
+        """Set the options of the task's own publication. This also makes the server forget which tables are published.
 
         Before the releases of May 2025, it could keep ignoring a table that was added during an open transaction.
         """
         if self.owns_publication:
             for (changed_by,) in await db.fetch_rows(_CHANGED_BY, self.publication):
                 note = f"COMMENT ON PUBLICATION {db.quote_name(self.publication)} IS '{int(changed_by)}'"
-                await self._try_alter(db, f"SET ({_OPTIONS}); {note}")
+                await self._try_alter(db, f"SET ({_format_options(await _read_version(db))}); {note}")
+
+    async def format_creation(self, db: Database, *, is_temporary: bool) -> str:
+        """Return the replication command that creates the slot. Standbys can synchronise it if that is possible."""
+        if await _read_version(db) >= FAILOVER_VERSION and not (is_temporary or await db.is_standby()):
+            return f"CREATE_REPLICATION_SLOT {self.name} LOGICAL pgoutput (SNAPSHOT 'nothing', FAILOVER)"
+        return f"CREATE_REPLICATION_SLOT {self.name}{' TEMPORARY' * is_temporary} LOGICAL pgoutput NOEXPORT_SNAPSHOT"
 
     async def take_over(self, db: Database) -> int | None:
         """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if
-        there is no slot.
+        there is no slot. Raises Retryable if this is a standby's copy of the primary's slot.
         """
         for _ in range(RELEASE_POLLS):
             if not (rows := await db.fetch_rows(_SLOT, self.name)):
                 return None
-            [[confirmed, status, reader]] = rows
+            [[confirmed, status, reader, is_copy]] = rows
+            if is_copy:
+                raise build_promotion_error(db)
             if reader is not None:
                 with contextlib.suppress(Permanent):  # it is the session of another user
                     await db.execute(f"SELECT pg_terminate_backend({reader})")
@@ -160,6 +176,15 @@ class ReplicationSlot:
             await db.execute(f"DROP PUBLICATION IF EXISTS {db.quote_name(self.publication)}")
 
 
+async def _read_version(db: Database) -> int:
+    [[version]] = await db.fetch_rows("SELECT current_setting('server_version_num')::int")
+    return int(version)
+
+
+def _format_options(version: int) -> str:
+    return _OPTIONS + ", publish_generated_columns = stored" * (version >= GENERATED_VERSION)
+
+
 _SETTINGS = f"""
 SELECT current_setting('server_version_num')::int, current_setting('wal_level'), pg_is_in_recovery(),
        rolsuper OR rolreplication OR EXISTS (
@@ -169,7 +194,8 @@ SELECT current_setting('server_version_num')::int, current_setting('wal_level'),
          < current_setting('max_replication_slots')::int
 FROM pg_roles WHERE rolname = current_user"""
 _RISKS = f"""
-SELECT current_setting('max_slot_wal_keep_size'), current_setting('synchronous_standby_names'), EXISTS (
+SELECT current_setting('max_slot_wal_keep_size'), current_setting('synchronous_standby_names'),
+       pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool, EXISTS (
   SELECT FROM pg_publication WHERE pubname = {PLACEHOLDER}::text AND (puballtables OR EXISTS (
     SELECT FROM pg_depend WHERE refclassid = pg_publication.tableoid AND refobjid = pg_publication.oid
        AND classid = to_regclass('pg_catalog.pg_publication_namespace'))))"""
@@ -186,5 +212,7 @@ _OTHER_MEMBERS = f"""
 SELECT prrelid::regclass::text FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
 WHERE pubname = {PLACEHOLDER}::text AND prrelid <> ALL({PLACEHOLDER}::oid[])"""
 _SLOT = f"""
-SELECT confirmed_flush_lsn - '0/0', wal_status, active_pid FROM pg_replication_slots
+SELECT confirmed_flush_lsn - '0/0', wal_status, active_pid,
+       pg_is_in_recovery() AND to_jsonb(slot) ->> 'synced' = 'true'
+FROM pg_replication_slots AS slot
 WHERE slot_name = {PLACEHOLDER}::text AND database = current_database() AND plugin = 'pgoutput'"""

@@ -1,5 +1,6 @@
 """The options that the source and the sink share, and the connection that they describe."""
 
+import contextlib
 import functools
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,7 +8,7 @@ from typing import Annotated
 
 from msgspec.structs import force_setattr, replace
 
-from collect_node.plugin import Permanent, PluginContext, PluginOptions
+from collect_node.plugin import Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import (
     InvalidOption,
@@ -28,6 +29,7 @@ from plugins.sql.url import (
     DatabaseUrl,
     Dialect,
     PasswordInUrl,
+    ServerRole,
     Tls,
     list_example_urls,
     load_dialects,
@@ -37,6 +39,8 @@ from plugins.table_names import ALL_SCHEMAS
 
 COMMAND_CONNECT_TIMEOUT = 10
 """Seconds to connect while a user waits. A server of another kind may never answer."""
+FAILOVER_CONNECT_TIMEOUT = 10
+"""Seconds to connect before the next server of a URL is tried."""
 OPERATIONAL_OPTIONS = LOGIN | {"timeout", "tls"}
 """Options that change how a plugin connects, not what it reads or writes."""
 
@@ -200,6 +204,39 @@ async def connect_database(
 
 
 async def _open_connection(settings: ConnectionSettings, network: Network | None) -> Database:
+    """Connect to the first server of the URL that answers and has the wanted role."""
+    url = settings.url
+    if not (url.other_servers or url.roles):
+        return await _open_server(settings, network)
+    failures = dict[str, str]()
+    for role in url.roles or (None,):
+        for server in url.split_servers():
+            try:
+                if db := await _open_server_in_role(replace(settings, url=server), network, role):
+                    return db
+                failures[server.server] = f"{server.server} is not a {role}"
+            except Retryable as error:
+                failures[server.server] = str(error)
+    wanted = " or ".join(url.roles) or "server"
+    raise Retryable(f"found no {wanted} in the URL: {'. Also, '.join(failures.values())}", code="unreachable")
+
+
+async def _open_server_in_role(
+    settings: ConnectionSettings, network: Network | None, role: ServerRole | None
+) -> Database | None:
+    """Return None if the server has another role."""
+    if settings.url.connect_timeout == 0:
+        settings = replace(settings, url=replace(settings.url, connect_timeout=FAILOVER_CONNECT_TIMEOUT))
+    async with contextlib.AsyncExitStack() as stack:
+        db = await _open_server(settings, network)
+        stack.push_async_callback(db.close)
+        if role is not None and await db.is_standby() != (role == "standby"):
+            return None
+        stack.pop_all()
+    return db
+
+
+async def _open_server(settings: ConnectionSettings, network: Network | None) -> Database:
     url = settings.url
     if url.socket and not is_command(network):
         raise Permanent(

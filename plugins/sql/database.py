@@ -446,6 +446,10 @@ class Database(abc.ABC):
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()
 
+    async def is_standby(self) -> bool:
+        """Check whether the server replays the log of another one. See `Dialect.has_standbys`."""
+        return False
+
     async def explain_hidden_transactions(self) -> str:
         """Say why `find_open_transactions` misses transactions that can commit late; "" if it does not."""
         return ""

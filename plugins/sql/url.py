@@ -45,12 +45,21 @@ _TLS_PARAMETERS: dict[str, dict[str, Tls]] = {
 """Parameter of a URL -> its values, each with the `tls` that it asks for. None of them names a file of the node."""
 _CHAIN_ONLY_MODES = frozenset({"require", "required", "verify-ca", "verify_ca"})
 """With the CA of a connection, these modes check the certificate but not the server's name, as in psql and mysql."""
+ServerRole = Literal["primary", "standby"]
+_ROLES: dict[str, tuple[ServerRole, ...]] = {
+    "any": (),
+    **dict.fromkeys(("primary", "read-write"), ("primary",)),
+    **dict.fromkeys(("standby", "read-only"), ("standby",)),
+    "prefer-standby": ("standby", "primary"),
+}
+"""The values of libpq's `target_session_attrs`; see `DatabaseUrl.roles`."""
 _OTHER_PARAMETERS = {
     "connect_timeout": (r"[0-9]{1,3}", "seconds, up to 999"),
     "application_name": (r"[A-Za-z0-9 _.-]{0,50}", "up to 50 letters, digits, spaces and _.-"),
     "charset": (r"utf8(mb4)?", "utf8mb4"),
     "pgbouncer": (r"true|false", "true or false"),  # connections always work through a pooler
     "socket": (r"/[^\x00-\x1f]+", "the absolute path of a Unix socket"),
+    "target_session_attrs": ("|".join(_ROLES), ", ".join(_ROLES)),
     "supa": (r"[\w.-]*", "a label"),  # Supabase adds it, and it means nothing to the server
 }
 """Parameter of a URL -> the pattern of its value, and that in words."""
@@ -76,6 +85,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """Whether two tables may have names that differ only in case."""
     has_schemas: bool = False
     """Whether a database consists of schemas. Its `Database` then has a `default_schema`."""
+    has_standbys: bool = False
+    """Whether a URL may list several servers. Its `Database` then implements `is_standby`."""
     reserved_prefixes: tuple[str, ...] = ()
     """Prefixes of table names that the database keeps for itself, in lower case."""
     choose_column: Callable[[Field], Field] | None = None
@@ -113,13 +124,16 @@ def list_example_urls() -> list[str]:
 class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
     """A database. `path`: its file, if it is one; the other fields are for servers.
 
-    `tls` and the fields after it come from the parameters of the URL.
+    `other_servers`: the hosts and ports to try after the first. `roles`: those that the server may have, the preferred
+    one first; empty for any. `tls` and the fields after it come from the parameters of the URL.
     """
 
     dialect: Dialect
     path: str = ""
     host: str = ""
     port: int = 0
+    other_servers: tuple[tuple[str, int], ...] = ()
+    roles: tuple[ServerRole, ...] = ()
     user: str = ""
     database: str = ""
     tls: Tls = "auto"
@@ -130,7 +144,12 @@ class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def server(self) -> str:
-        return self.socket or f"{self.host}:{self.port}"
+        return self.socket or ",".join(f"{host}:{port}" for host, port in ((self.host, self.port), *self.other_servers))
+
+    def split_servers(self) -> list["DatabaseUrl"]:
+        """Return a URL for each of the servers."""
+        servers = ((self.host, self.port), *self.other_servers)
+        return [msgspec.structs.replace(self, host=host, port=port, other_servers=()) for host, port in servers]
 
     def __str__(self) -> str:
         """Name the database for error messages."""
@@ -158,19 +177,25 @@ def parse_database_url(url: str) -> DatabaseUrl:
     if parts.password is not None:
         raise PasswordInUrl
     try:
-        port = parts.port or dialect.port
+        listed = [urlsplit(f"//{server}") for server in parts.netloc.rpartition("@")[2].split(",")]
+        servers = [(server.hostname or "", server.port or dialect.port) for server in listed]
     except ValueError:
         raise ValueError(form) from None
-    if not parts.hostname or parts.fragment:
+    if not all(host for host, _ in servers) or parts.fragment:
         raise ValueError(form)
     if not parts.username:
         raise ValueError(f"must name the user, as in {dialect.example_url}")
     parameters, tls = _read_parameters(parts.query)
     modes = {value.lower() for name, value in parameters.items() if _TLS_PARAMETERS.get(name) is _MODES}
+    roles = _ROLES[parameters.get("target_session_attrs", "primary" if servers[1:] else "any")]
+    if (servers[1:] or roles) and not dialect.has_standbys:
+        raise ValueError("must name one host; only PostgreSQL allows several, and target_session_attrs")
     return DatabaseUrl(
         dialect=dialect,
-        host=parts.hostname,
-        port=port,
+        host=servers[0][0],
+        port=servers[0][1],
+        other_servers=tuple(servers[1:]),
+        roles=roles,
         user=unquote(parts.username),
         database=unquote(parts.path[1:]),
         tls=tls,

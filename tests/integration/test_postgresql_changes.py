@@ -49,13 +49,15 @@ TYPES = {
 class Replication:
     """A task that follows the database `source` into `sink`."""
 
+    name = "follow"
+
     def __init__(self, mesh: Mesh, client: AsyncClient, source: ScratchDatabase, sink: ScratchDatabase) -> None:
         self.mesh, self.client, self.source, self.sink = mesh, client, source, sink
         self._submitted = False
 
     def build_spec(self, source: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
         return {
-            "name": "follow",
+            "name": self.name,
             "mode": "incremental",
             "source": {"plugin": "postgresql-changes", "url": self.source.url, "idle_timeout": 0.1, **(source or {})},
             "sink": {"plugin": "sql", "url": self.sink.url, "table": "{stream}", "on_delete": "delete"},
@@ -73,11 +75,11 @@ class Replication:
         submitted, self._submitted = self._submitted, True
         try:
             if submitted:
-                await self.client.run("follow", timeout=120)
+                await self.client.run(self.name, timeout=120)
             else:
                 await self.client.wait(await self.client.submit(self.build_spec(source, **more)), timeout=120)
         except RunFailed as error:
-            error.add_note(str(await self.client.list_errors("follow")))
+            error.add_note(str(await self.client.list_errors(self.name)))
             raise
 
     def list_differences(self, query: str = "SELECT t::text FROM {} AS t") -> list[str]:

@@ -106,7 +106,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
     @contextlib.asynccontextmanager
     async def borrow_connection(self) -> AsyncIterator[Any]:
         """Yield a connection that nothing else uses during the block."""
-        db = self._idle.pop() if self._idle else await connect_database(self.context, pooled=False)
+        db = self._idle.pop() if self._idle else await self.open_connection()
         try:
             yield db
         finally:
@@ -114,6 +114,9 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
                 self._idle.append(db)
             else:
                 await db.close()
+
+    async def open_connection(self) -> Database:
+        return await connect_database(self.context, pooled=False)
 
     async def shutdown(self) -> None:
         while self._snapshots:

@@ -69,6 +69,11 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         """Return the relation without its other columns."""
         return replace(self, columns={column.name: column})
 
+    def filter_rows(self, condition: str) -> "Relation":
+        """Return the relation with only the rows that fulfil an SQL condition."""
+        listed = ", ".join(column.quoted for column in self.columns.values())
+        return replace(self, source=f"(SELECT {listed} FROM {self.source} WHERE {condition}) AS {ALIAS}")  # noqa: S608
+
     def adapt_order(self, *, irregular: bool, index_order: bool) -> "Relation":
         """Return the relation as a run reads it.
 

@@ -18,7 +18,9 @@ from tests.servers import LOGICAL_SERVERS
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("server", LOGICAL_SERVERS)]
 
 FULL = "ALTER TABLE t REPLICA IDENTITY FULL"
+FULL_P1 = "ALTER TABLE p1 REPLICA IDENTITY FULL"
 STORED = "g int GENERATED ALWAYS AS (id * 2) STORED"
+VIRTUAL = STORED.replace("STORED", "VIRTUAL")
 SPLIT = "PARTITION BY RANGE (id); CREATE TABLE p1 PARTITION OF t FOR VALUES FROM (0) TO (10)"
 BY_INDEX = "CREATE UNIQUE INDEX i ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX i"
 TABLES = {
@@ -31,15 +33,16 @@ TABLES = {
     "nothing": ("(id int PRIMARY KEY, n int); ALTER TABLE t REPLICA IDENTITY NOTHING", "all"),
     "dropped index": (f"(id int NOT NULL, n int); {BY_INDEX}; DROP INDEX i", "all"),
     "deferrable": ("(id int PRIMARY KEY DEFERRABLE, n int)", "all"),
-    "generated key": (f"(id int, n int, {STORED} PRIMARY KEY)", "all"),
+    "generated key": (f"(id int, n int, {STORED} PRIMARY KEY)", "older"),
     "keyless, generated": (f"(id int, n int, {STORED})", "all"),
-    "full, generated": (f"(id int PRIMARY KEY, n int, {STORED}); {FULL}", "18"),
-    "full, virtual": (f"(id int, n int, g int GENERATED ALWAYS AS (id * 2) VIRTUAL); {FULL}", "18"),
+    "full, generated": (f"(id int PRIMARY KEY, n int, {STORED}); {FULL}", ""),
+    "full, virtual": (f"(id int, n int, {VIRTUAL}); {FULL}", "18"),
     "partitioned, full": (f"(id int, n int) {SPLIT}; {FULL}; ALTER TABLE p1 REPLICA IDENTITY FULL", "all"),
     "partitioned, index": (f"(id int NOT NULL, n int) {SPLIT}; {BY_INDEX}", "all"),
     "partitioned, deferrable": (f"(id int PRIMARY KEY DEFERRABLE, n int) {SPLIT}", "all"),
     "partition, nothing": (f"(id int PRIMARY KEY, n int) {SPLIT}; ALTER TABLE p1 REPLICA IDENTITY NOTHING", "all"),
-    "partition, full": (f"(id int PRIMARY KEY, n int, {STORED}) {SPLIT}; ALTER TABLE p1 REPLICA IDENTITY FULL", "18"),
+    "partition, full": (f"(id int PRIMARY KEY, n int, {STORED}) {SPLIT}; ALTER TABLE p1 REPLICA IDENTITY FULL", ""),
+    "partition, virtual": (f"(id int PRIMARY KEY, n int, {VIRTUAL}) {SPLIT}; {FULL_P1}", "18"),
 }
 """The rest of `CREATE TABLE t`, and the versions that must refuse it."""
 OWNER = "owner"
@@ -88,7 +91,7 @@ async def test_an_unsafe_table_is_refused_and_the_remedy_works(request: pytest.F
                 continue
             run_script(base, f"DROP TABLE IF EXISTS t CASCADE; CREATE TABLE t {definition}")
             problem = await publish_table(source)
-            assert bool(problem) == (refused_by == "all" or (refused_by == "18" and is_18)), (name, problem)
+            assert bool(problem) == (refused_by in ("all", "18" if is_18 else "older")), (name, problem)
             write_rows(base, 10)
             if problem:
                 (remedy,) = re.findall("`(.*?)`", await publish_table(source))
@@ -104,7 +107,7 @@ async def test_a_table_that_becomes_unsafe_leaves_an_idle_publication(
     base = ScratchDatabase(request.getfixturevalue(server))
     migrations = ["ALTER TABLE t DROP CONSTRAINT t_pkey", "ALTER TABLE t REPLICA IDENTITY NOTHING"]
     if "18" in server:
-        migrations.append(f"{FULL}, ADD {STORED}")
+        migrations.append(f"{FULL}, ADD {VIRTUAL}")
     alerts: list[str] = []
     async with open_source(base, alerts) as source:
         for migration in migrations:
@@ -127,7 +130,6 @@ async def test_the_publication_of_an_administrator_is_checked(request: pytest.Fi
         for scope, warns in (("ALL TABLES", True), ("TABLES IN SCHEMA public", True), ("TABLE t", False)):
             base.run("DROP PUBLICATION IF EXISTS p", f"CREATE PUBLICATION p FOR {scope}")
             assert ("created later" in str((await source.preview_changes(ChangeContext())).warnings)) == warns
-        if "18" in server:
-            base.run("ALTER PUBLICATION p SET (publish_generated_columns = stored)")
-            with pytest.raises(Permanent, match="includes generated columns"):
-                await source.preview_changes(ChangeContext())
+        base.run("ALTER TABLE t ADD n int", "ALTER PUBLICATION p SET TABLE t (n)")
+        with pytest.raises(Permanent, match="leaves out its key column id"):
+            await source.preview_changes(ChangeContext())
