@@ -41,6 +41,8 @@ def complete(url: str) -> ConnectionSpec:
         ("postgresql://db/shop", "postgresql://USER@db/shop", None),
         ("postgresql:///shop?host=/s", "postgresql://USER@localhost/shop?socket=/s/.s.PGSQL.5432", None),
         ("postgresql://me@%2FS:7/shop", "postgresql://me@localhost:7/shop?socket=/S/.s.PGSQL.7", None),
+        ("postgresql://me:pw@a,[::1]:2/shop?port=6", "postgresql://me@a:6,[::1]:2/shop", "pw"),
+        ("postgresql://me@/shop?host=a,b&port=1,2", "postgresql://me@a:1,b:2/shop", None),
         ("mysql://me@/shop?unix_socket=/s", "mysql://me@localhost/shop?socket=/s", None),
         ("mongodb://me:pw@a:1,b:2/shop?w=1", "mongodb://me@a:1,b:2/shop?w=1", "pw"),
         ("redis://:pw@cache/0", "redis://cache/0", "pw"),

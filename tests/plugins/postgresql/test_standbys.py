@@ -46,7 +46,7 @@ class Cluster:
         self.url = f"{primary.server},{self.standby.url.partition('@')[2]}"
 
     async def wait_for_standby(self) -> None:
-        self.primary.run("SELECT pg_current_xact_id()", "SELECT pg_log_standby_snapshot()")
+        self.primary.run("SELECT pg_current_xact_id()")
         [row] = self.primary.fetch_rows("SELECT pg_log_standby_snapshot()::text AS lsn")
         replayed = f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{row['lsn']}'"
         await wait_until(lambda: asyncio.to_thread(self.standby.fetch_rows, replayed), "the standby")

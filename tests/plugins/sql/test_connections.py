@@ -16,6 +16,7 @@ from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
+from tests.ports import reserve_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 """Drivers forget sockets that go silent while they connect."""
@@ -197,6 +198,18 @@ async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
 )
 def test_a_url_chooses_the_encryption(query: str, option: Any, tls: str) -> None:
     assert ConnectionSettings(url=parse_database_url(f"postgresql://u@h/d?{query}"), tls=option).tls == tls
+
+
+async def test_a_url_with_several_hosts_leads_to_the_one_with_the_role(postgresql: str, tmp_path: Path) -> None:
+    base = ScratchDatabase(postgresql)
+    url = base.url.replace("@", f"@127.0.0.1:{reserve_ports(1)},")
+    await run_plugin("sink sql", {"url": url, "table": "t"}, tmp_path)
+    await run_plugin("source sql", {"url": f"{url}?target_session_attrs=prefer-standby", "table": "t"}, tmp_path)
+    assert len(base.read_table("t")) == 2
+    with pytest.raises(Retryable, match=r"found no standby.*cannot connect.*is not a standby"):
+        await run_plugin("source sql", {"url": f"{url}?target_session_attrs=standby", "table": "t"}, tmp_path)
+    with pytest.raises(ValueError, match="must name one host"):
+        parse_database_url("mysql://u@a,b/d")
 
 
 @pytest.mark.parametrize(("mode", "encrypted"), [("REQUIRED", True), ("DISABLED", False)])
