@@ -30,7 +30,7 @@ class Snapshot(NamedTuple):
         return cls(oldest_id, next_id, frozenset(running))
 
     def sees(self, xid: int) -> bool:
-        return _precedes(xid, self.next_id) and xid not in self.running
+        return _is_older(xid, self.next_id) and xid not in self.running
 
 
 class LoadSnapshot(NamedTuple):
@@ -47,12 +47,12 @@ class LoadSnapshot(NamedTuple):
         """Check whether it has the transaction `xid`, whose commit is at `lsn`. None: a standby cannot tell."""
         if lsn > self.end or not self.snapshot.sees(xid):
             return False
-        if self.replayed is None or lsn < self.replayed or _precedes(xid, self.snapshot.oldest_id):
+        if self.replayed is None or lsn < self.replayed or _is_older(xid, self.snapshot.oldest_id):
             return True
         return None
 
 
-def _precedes(xid: int, other: int) -> bool:
+def _is_older(xid: int, other: int) -> bool:
     return (xid - other) & 0x8000_0000 != 0
 
 
@@ -68,7 +68,7 @@ async def wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
 async def wait_for_primary(db: Database) -> None:
     """On a standby, wait until all transactions have ended that are writing on its primary now."""
     [[next_id]] = await db.fetch_rows(_NEXT_ID)
-    while _precedes((await Snapshot.read(db)).oldest_id, next_id):
+    while _is_older((await Snapshot.read(db)).oldest_id, next_id):
         await asyncio.sleep(WAIT_SECONDS)
 
 
