@@ -56,7 +56,13 @@ from plugins.postgresql.standby import (
     find_fork,
 )
 from plugins.postgresql.values import choose_output_decoder
-from plugins.postgresql.visibility import WAIT_SECONDS, LoadSnapshot, Snapshot, wait_for_primary, wait_for_writers
+from plugins.postgresql.visibility import (
+    WAIT_SECONDS,
+    LoadSnapshot,
+    TransactionSnapshot,
+    wait_for_primary,
+    wait_for_writers,
+)
 from plugins.row_security import HIDDEN_ROWS
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Database
@@ -526,7 +532,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """A commit is in the log, but not visible, while it waits for a synchronous standby."""
         while self._recent:
             async with self.borrow_connection() as db:
-                snapshot = await Snapshot.read(db)
+                snapshot = await TransactionSnapshot.read(db)
             if all(map(snapshot.sees, self._recent)):
                 self._recent.clear()
                 self._recent.extend(self._begun[1:] if self._begun else ())
@@ -619,7 +625,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         await db.execute(f"LOCK TABLE {db.quote_table(self.options.schema, table)} IN ACCESS SHARE MODE")
         replayed = await self._find_replayed_position() if self._origin.get("standby") else None
-        snapshot = await Snapshot.read(db)
+        snapshot = await TransactionSnapshot.read(db)
         self._loaded[table] = LoadSnapshot(snapshot, await self.find_log_end() + MAX_PAGE_HEADER, replayed)
 
     async def _find_replayed_position(self) -> int | None:

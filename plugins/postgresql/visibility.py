@@ -16,7 +16,7 @@ WAIT_SECONDS = 0.05
 """The time between two looks at transactions that must end first."""
 
 
-class Snapshot(NamedTuple):
+class TransactionSnapshot(NamedTuple):
     """Which transactions a query sees. Their ids have 32 bits, as in the log. On a standby, `running` is empty."""
 
     oldest_id: int
@@ -39,7 +39,7 @@ class LoadSnapshot(NamedTuple):
     `replayed`: how far a standby had replayed its log just before the snapshot; None on a primary.
     """
 
-    snapshot: Snapshot
+    snapshot: TransactionSnapshot
     end: int
     replayed: int | None
 
@@ -68,7 +68,7 @@ async def wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
 async def wait_for_primary(db: Database) -> None:
     """On a standby, wait until all transactions have ended that are writing on its primary now."""
     [[next_id]] = await db.fetch_rows(_NEXT_ID)
-    while _is_older((await Snapshot.read(db)).oldest_id, next_id):
+    while _is_older((await TransactionSnapshot.read(db)).oldest_id, next_id):
         await asyncio.sleep(WAIT_SECONDS)
 
 

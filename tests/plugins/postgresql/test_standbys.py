@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from collect_node import RunFailed
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Retryable, ShardPlan
 from collect_node.plugin.changes import ChangeContext, ChangePosition, TableState
-from plugins.postgresql.visibility import LoadSnapshot, Snapshot, wait_for_primary
+from plugins.postgresql.visibility import LoadSnapshot, TransactionSnapshot, wait_for_primary
 from tests.integration.test_postgresql_changes import Replication, connect, start_replication
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.postgresql.test_publications import open_source
@@ -89,7 +89,7 @@ async def check_standby_waits_for_primary(cluster: Cluster) -> None:
         xid = int(await writer.fetchval("SELECT pg_current_xact_id()::text"))
         await cluster.wait_for_standby()
         async with source.borrow_connection() as db:
-            load = LoadSnapshot(await Snapshot.read(db), end=200, replayed=100)
+            load = LoadSnapshot(await TransactionSnapshot.read(db), end=200, replayed=100)
             assert [load.contains(lsn, xid) for lsn in (50, 150, 250)] == [True, None, False]
             waiting = asyncio.create_task(wait_for_primary(db))
             assert not (await asyncio.wait([waiting], timeout=0.3))[0]
