@@ -1,6 +1,5 @@
 """One table's fault stops one table of a change stream. A plain SELECT on both sides is the oracle."""
 
-import contextlib
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -75,11 +74,7 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
         await task.run_task("ALTER TABLE named RENAME mail TO email")
     assert task.list_differences() == [*await read_stops(task)] == ["locked"]
     task.sink.run("DROP FUNCTION refuse CASCADE", "DROP TABLE healthy")
-    with contextlib.suppress(RunFailed):
-        await task.run_task(insert_rows(4))
-    assert {*task.list_differences()} <= {"healthy"}
-    await task.client.control_task("follow", "run", {"full_refresh": True, "streams": ["healthy"]}, yes=True)
-    await task.client.wait("follow", timeout=120)
+    await task.run_task(insert_rows(4))
     assert (task.list_differences(), await read_stops(task)) == ([], {})
     assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
 
