@@ -284,10 +284,11 @@ class NodeApp(LocalNode):
         self._stopping = True
         if leave:
             self.core.executor.set_paused(paused=True)
-            self.core.steward.hand_over_all_slots()
+            steward = self.core.steward
+            steward.hand_over_all_slots(grace=LEAVE_TIMEOUT / 2)
             self.driver.flush()
             deadline = read_boottime() + LEAVE_TIMEOUT / 2
-            while self.core.executor.running_count and read_boottime() < deadline:
+            while (self.core.executor.running_count or steward.handovers.is_waiting) and read_boottime() < deadline:
                 await asyncio.sleep(0.02)
             await self.membership.leave_mesh(LEAVE_TIMEOUT / 2)
         await self._exit_stack.aclose()

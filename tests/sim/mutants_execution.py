@@ -14,6 +14,7 @@ from node.core.protocol.jobs import JobCounts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
+from node.core.scheduling.handover import Handovers
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
@@ -88,7 +89,7 @@ def handover_keeps_the_epoch() -> list[Patch]:
 @planted
 def slots_never_go_home() -> list[Patch]:
     """A replica that returns does not get its slots back."""
-    return [(handing, "offer_to_preferred", lambda table: [])]
+    return [(Handovers, "offer_to_preferred", lambda self: None)]
 
 
 @planted

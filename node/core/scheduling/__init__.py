@@ -2,7 +2,8 @@
 
 The steward of a slot schedules its tasks. It leases jobs to executors: the nodes that run them, itself included.
 
-- `steward`: decides what to do next for each slot and task of this node, and hands slots over
+- `steward`: decides what to do next for each slot and task of this node
+- `handover`: offers slots to other nodes, once their jobs have stopped
 - `state`: what the parts of a steward share: slots, live tasks, timers, facts to write
 - `task`, `run`, `shards`: a live task, its current run, and the run's shards
 - `bound_names`: the tables and columns that runs have found, and those that are held back
@@ -44,6 +45,7 @@ Stewards
   leases.
 - A slot goes back to a preferred replica when that replica is stable and has all of the steward's data. The more
   often a node has died, the longer it must be alive to be stable.
+- Before a steward hands over a slot, it stops the jobs of that slot and records their positions.
 - If a node claims a slot while it is cut off from most of the slot's replicas, the previous steward claims the slot
   again, once for each return of that node.
 - A drained node is a replica of no slot. It hands over all its slots, and may stop when other disks hold its copies.

@@ -428,7 +428,7 @@ class Leasing:
 
     def _can_lease(self, task: LiveTask) -> bool:
         """Check whether a job of the task can be leased now, to any node."""
-        if task.find_leasable_shard(self.scheduler.now) is None:
+        if task.find_leasable_shard(self.scheduler.now) is None or self.scheduler.is_slot_closing(task.id.slot):
             return False
         return not task.needs_quorum or self._can_start_in_slot(task.id.slot)
 

@@ -177,10 +177,13 @@ class ResultRecorder:
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
         """If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
         task, which then gets the report. Progress is such a report, because only long jobs send it.
+
+        So is the success of a job that found records in its sink. An earlier attempt committed them and could not
+        report it, and the counts of a bulk outcome cover only one attempt.
         """
         counts = report.counts
         notable = counts.dead or counts.drops or counts.fields or counts.changed or counts.schema_changes
-        if report.state == "done" and not (report.letters or notable or counts.warnings):
+        if report.state == "done" and not (report.letters or notable or counts.warnings or report.initial_records):
             self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
@@ -531,6 +534,13 @@ class ResultRecorder:
         waits = any(key[2] in group.collect_unrecorded_indices() for group in self.scheduler.bulk.get(key[:2], ()))
         if waits:
             self._bulk_dirty[key[:2]] = -math.inf
+        return waits
+
+    def expedite_progress(self, key: TaskKey) -> bool:
+        """Check whether the task has progress that is not written yet. If so, the next `flush` writes it."""
+        waits = key in self._progressed or key in self.scheduler.unrecorded
+        if waits:
+            self._next_progress = -math.inf
         return waits
 
     def _flush_bulk_outcomes(self) -> None:

@@ -66,6 +66,8 @@ class SchedulerState:
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
         self._released_slots: set[int] = set()
+        self.closing_slots: dict[int, float] = {}
+        """Slot -> until when none of its shards is leased, because the slot is about to be handed over."""
         self.tasks = LiveTaskIndex()
         self.dependents: set[TaskKey] = set()
         """The live tasks that have `after`, and some that are gone."""
@@ -93,6 +95,10 @@ class SchedulerState:
             (slot, name) in self.bulk or any((slot, name, index) in self.tasks for index in task_group.tasks)
             for name, task_group in self.replicator.ensure_ledger(slot).batches.items()
         )
+
+    def is_slot_closing(self, slot: int) -> bool:
+        """Check whether the jobs of the slot are being stopped for a handover."""
+        return slot in self.closing_slots and self.now < self.closing_slots[slot]
 
     def can_take_over_slot(self, slot: int, node: NodeId) -> bool:
         """Check whether the replica has enough of the slot's data to steward it."""
@@ -150,6 +156,7 @@ class SchedulerState:
         leased under the old token may keep running, and their reports go unrecorded.
         """
         del self.owned_slots[slot]
+        self.closing_slots.pop(slot, None)
         self._released_slots.add(slot)
 
     def queue_fact(self, slot: int, batch: str | None, key: str, fact: Fact) -> None:

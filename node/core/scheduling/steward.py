@@ -1,4 +1,4 @@
-"""Decides what to do next for each slot and task that this node stewards, and hands slots over to other nodes."""
+"""Decides what to do next for each slot and task that this node stewards."""
 
 from collections.abc import Callable, Iterable
 
@@ -10,6 +10,7 @@ from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
+from node.core.scheduling.handover import Handovers
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
@@ -39,13 +40,12 @@ from state.merge import RunRequest
 from state.replication.messages import Send
 from state.summaries import is_run_pruned
 
-MAX_HANDOVER_SLOTS = 256
-"""Slots offered to one node at once."""
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter: more CPU if much work waits."""
 UNPARK_DELAY_PER_ITEM = 0.0001
 """That interval per parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
-HANDOVER_INTERVAL = 1.0
+RECHECK_INTERVAL = 1.0
+"""Seconds between two checks of which slots this node should steward or hand over."""
 MAX_ADOPTED_PER_TICK = 5000
 """Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots as a result.
@@ -74,6 +74,7 @@ class Steward:
         self.scheduler = scheduler
         self.leasing = Leasing(scheduler, executor, slot_leases)
         self.results = ResultRecorder(scheduler)
+        self.handovers = Handovers(scheduler, self.leasing, self.results)
         self._sharded = sharded
         self._resumes = resumes
         self._slot_leases = slot_leases
@@ -92,7 +93,7 @@ class Steward:
         self._recheck_at = 0.0
         """When the slots of the nodes that died last can be taken over."""
         self._next_unpark = 0.0
-        self._next_handover = 0.0
+        self._next_recheck = 0.0
 
     # ---- what became known
 
@@ -199,10 +200,12 @@ class Steward:
         if 0.0 < self._recheck_at <= scheduler.now:
             self._recheck_at = 0.0
             self._recheck_all = True
-        if scheduler.now >= self._next_handover:
-            self._next_handover = scheduler.now + HANDOVER_INTERVAL
+        if scheduler.now >= self._next_recheck:
+            self._next_recheck = scheduler.now + RECHECK_INTERVAL
             self._recheck_all = True
-            scheduler.effects += offer_to_preferred(scheduler)
+            self.handovers.offer_to_preferred()
+        if scheduler.closing_slots:
+            self.handovers.offer_closed_slots()
 
     def flush(self) -> list[Effect]:
         """Deal with what has changed, lease what can be leased, and write what must be recorded."""
@@ -329,10 +332,10 @@ class Steward:
             self.scheduler.unsaved.pop((slot, name), None)
         self._dirty_tasks = {key for key in self._dirty_tasks if key[0] != slot or key[1] not in names}
 
-    def hand_over_all_slots(self) -> None:
-        """Offer all slots to other nodes, because this node leaves the mesh."""
+    def hand_over_all_slots(self, *, grace: float = 0.0) -> None:
+        """Offer all slots to other nodes, because this node leaves the mesh. See `Handovers.offer_all_slots`."""
         self.scheduler.ownership.leaving = True
-        self.scheduler.effects += offer_all_slots(self.scheduler)
+        self.handovers.offer_all_slots(grace)
 
     # ---- tasks
 
@@ -538,32 +541,3 @@ class Steward:
             self.results.await_own_plan(task, run, facts)
         self.scheduler.emit_notice(task, "running", run=run.name)
         return run
-
-
-def offer_to_preferred(scheduler: SchedulerState) -> list[Send]:
-    """Offer slots to preferred replicas that are stable and have all data of this node."""
-    successors = (
-        (scheduler.ownership.find_successor(slot, scheduler.now), slot) for slot in sorted(scheduler.owned_slots)
-    )
-    offered = [
-        (node, slot) for node, slot in successors if node is not None and scheduler.can_take_over_slot(slot, node)
-    ]
-    return _build_handovers(offered, MAX_HANDOVER_SLOTS)
-
-
-def offer_all_slots(scheduler: SchedulerState) -> list[Send]:
-    """Offer each slot to its next ready replica at once, because this node leaves the mesh."""
-    offered = []
-    for slot in sorted(scheduler.owned_slots):
-        owners = scheduler.ownership.placement.get_replicas(slot)
-        node = next((node for node in owners if node != scheduler.me and scheduler.ownership.is_node_ready(node)), None)
-        if node is not None:
-            offered.append((node, slot))
-    return _build_handovers(offered, len(offered))
-
-
-def _build_handovers(offered: Iterable[tuple[NodeId, int]], max_slots: int) -> list[Send]:
-    offers: dict[NodeId, list[int]] = {}
-    for node, slot in offered:
-        offers.setdefault(node, []).append(slot)
-    return [Send(node, messages.Handover(slots[:max_slots])) for node, slots in offers.items()]

@@ -427,3 +427,15 @@ def test_a_run_is_published_while_other_tasks_use_all_concurrency() -> None:
     desk.advance()
     desk.end_job(desk.only_job("publish", first))
     assert desk.run_state(first) == "succeeded"
+
+
+@pytest.mark.parametrize(("read_again", "written_now"), [(1, 0), (0, 0), (3, 2)])
+def test_a_small_task_counts_the_records_of_an_attempt_that_could_not_report(
+    desk: CoreHarness, read_again: int, written_now: int
+) -> None:
+    """A node stopped between a commit and its report. `cluster verify` found a record more in the manifest."""
+    (task,) = desk.submit(make_spec())
+    desk.end_job(desk.only_job("solo"), counts=JobCounts(read_again, written_now), position=3, initial_records=1)
+    desk.advance()
+    (run,) = desk.get_reader(task).list_runs()
+    assert (run.state, run.records.read, run.records.written) == ("succeeded", 1 + written_now, 1 + written_now)

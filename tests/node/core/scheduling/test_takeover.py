@@ -240,7 +240,12 @@ def test_a_leaving_node_gives_its_slots_away_and_a_stable_one_gets_them_back() -
     assert all(find_steward(desks, task) is not leaving for task in ids)
     for desk in desks:  # it did not leave after all: what it is preferred for comes back
         desk.now += 20.0
-    advance_all(desks, 5.0)
+    for _ in range(5):
+        advance_all(desks, 1.0)
+        for desk in desks:  # a slot waits for its jobs
+            for key in desk.jobs.keys() & {key for key, _ in desk.stops}:
+                desk.end_job(desk.jobs[key], "stopped")
+            desk.stops.clear()
     assert {task: find_steward(desks, task).name for task in ids} == before
 
 

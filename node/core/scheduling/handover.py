@@ -1,0 +1,101 @@
+"""Offers slots to the nodes that should steward them, once the jobs of these slots have stopped.
+
+The next steward knows a running shard only from the ledger, and the report of a stopped job goes to the steward that
+leased it. If the slot moved first, the shard would start again at an old position while its last job still commits, and
+the source would be read twice.
+
+So a slot with leased shards is first *closing*: its jobs commit and stop, no other job is leased, and their positions
+are written to the ledger. Then it is offered. If that takes too long, the slot is offered as it is, and its shards are
+leased again until it moves. That costs only time: the sink's compare-and-set protects the data.
+
+Tasks in bulk groups do not count. A job that lasts for a second reports its progress, and so leaves its group.
+"""
+
+import math
+from collections.abc import Mapping
+
+from gossip.identity import NodeId
+from node.core.protocol import messages
+from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.results import ResultRecorder
+from node.core.scheduling.state import SchedulerState
+from state.replication.messages import Send
+
+MAX_HANDOVER_SLOTS = 256
+"""Slots offered to one node at once."""
+MAX_CLOSING_SECONDS = 10.0
+"""Seconds for which a slot waits for its jobs to commit and for its successor. Its tasks stand still meanwhile."""
+
+
+class Handovers:
+    def __init__(self, scheduler: SchedulerState, leasing: Leasing, results: ResultRecorder) -> None:
+        self._scheduler = scheduler
+        self._leasing = leasing
+        self._results = results
+        self._successors: dict[int, NodeId] = {}
+        """Closing slot that has not been offered yet -> the node that is to get it."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a slot has not been offered yet, because its jobs are stopping."""
+        return not self._successors.keys().isdisjoint(self._scheduler.closing_slots)
+
+    def offer_to_preferred(self) -> None:
+        """Offer slots to preferred replicas that are stable and have all data of this node. Call it once a second."""
+        scheduler = self._scheduler
+        successors = {}
+        for slot in sorted(scheduler.owned_slots):
+            node = scheduler.ownership.find_successor(slot, scheduler.now)
+            if node is not None and scheduler.can_take_over_slot(slot, node):
+                successors[slot] = node
+                self._stop_jobs(slot, MAX_CLOSING_SECONDS)
+            elif node is None and not (scheduler.ownership.leaving and scheduler.is_slot_closing(slot)):
+                scheduler.closing_slots.pop(slot, None)
+        self._offer_slots(successors)
+
+    def offer_all_slots(self, grace: float) -> None:
+        """Offer each slot to its next ready replica. `grace`: seconds for which a slot may wait for its jobs."""
+        scheduler = self._scheduler
+        scheduler.closing_slots.clear()
+        successors = {}
+        for slot in sorted(scheduler.owned_slots):
+            others = (node for node in scheduler.ownership.placement.get_replicas(slot) if node != scheduler.me)
+            if (node := next(filter(scheduler.ownership.is_node_ready, others), None)) is not None:
+                successors[slot] = node
+                self._stop_jobs(slot, grace)
+        self._offer_slots(successors, math.inf)
+
+    def offer_closed_slots(self) -> None:
+        """Offer the closing slots whose jobs have stopped since. Call it with each tick."""
+        waiting = {slot: node for slot, node in self._successors.items() if slot in self._scheduler.closing_slots}
+        self._successors = {}
+        self._offer_slots(waiting)
+
+    def _offer_slots(self, successors: Mapping[int, NodeId], limit: float = MAX_HANDOVER_SLOTS) -> None:
+        """Offer the slots that are at rest, and remember the others. `limit`: slots for one node."""
+        offers: dict[NodeId, list[int]] = {}
+        for slot, node in successors.items():
+            if self._must_wait(slot):
+                self._successors[slot] = node
+            elif len(offers.setdefault(node, [])) < limit:
+                self._successors.pop(slot, None)
+                offers[node].append(slot)
+        self._scheduler.effects += [Send(node, messages.Handover(slots)) for node, slots in offers.items()]
+
+    def _stop_jobs(self, slot: int, grace: float) -> None:
+        """Close the slot if it has a run. A slot whose time is over does not close again."""
+        scheduler = self._scheduler
+        for key in scheduler.tasks.list_slot_keys(slot):
+            if scheduler.tasks[key].run is not None:
+                scheduler.closing_slots.setdefault(slot, scheduler.now + grace)
+                if scheduler.is_slot_closing(slot):
+                    self._leasing.revoke_leases(scheduler.tasks[key], drain=True)
+
+    def _must_wait(self, slot: int) -> bool:
+        """Check whether a job of a closing slot still runs, or its last report is not in the ledger yet."""
+        scheduler = self._scheduler
+        return scheduler.is_slot_closing(slot) and any(
+            run.list_leased_shards() or self._results.expedite_progress(key)
+            for key in scheduler.tasks.list_slot_keys(slot)
+            if (run := scheduler.tasks[key].run) is not None
+        )
