@@ -102,7 +102,7 @@ async def _serve_until_stopped(
     import structlog
 
     from node.app import NO_ROOT_WARNING, NodeApp
-    from node.tuning import freeze_loaded_objects
+    from node.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
 
     app = NodeApp(config, join=token, salvage=salvage)
     stop = asyncio.Event()
@@ -111,6 +111,7 @@ async def _serve_until_stopped(
         loop.add_signal_handler(number, stop.set)
     started = await app.start()
     freeze_loaded_objects()
+    schedule_garbage_sweeps(loop.call_later, MAX_NODE_SWEEP_BLOCKS)
     kind = "a new mesh" if started.founded else f"mesh {started.cluster.mesh_id}"
     sys.stdout.write(  # in one write: other threads log to the same stream, and programs parse these lines
         f"collect-node {app.version} {config.node.name} ({app.me}) in {kind}\n"

@@ -2,15 +2,24 @@
 
 import contextlib
 import gc
+import math
 import os
 import resource
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 
 MIN_OPEN_FILES = 128
 """Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
 node needs thousands.
 """
+
+MIN_SWEEP_INTERVAL = 30.0
+"""Seconds between two full garbage collections. A worker holds the garbage of so long: 28 kB for each run."""
+MAX_SWEEP_SHARE = 0.002
+"""The share of a core that these collections may take. One takes about 50 ms in a worker."""
+MAX_NODE_SWEEP_BLOCKS = 1_000_000
+"""Memory blocks that a node may have gained since its start, and still be swept: a pause of about 0.1 s."""
 
 _may_fork = False
 
@@ -36,6 +45,28 @@ def tune_interpreter() -> None:
     """
     gc.set_threshold(200_000, 50, 100)
     sys.setswitchinterval(0.001)
+
+
+def schedule_garbage_sweeps(
+    call_later: Callable[[float, Callable[[], None]], object], max_blocks: float = math.inf
+) -> None:
+    """Run a full garbage collection from time to time. `call_later`: that of the event loop.
+
+    With the thresholds of `tune_interpreter`, a process that runs small jobs collects only after thousands of them, and
+    never frees the reference cycles that were still in use then. See `make bench ONLY=site-growth`.
+
+    `max_blocks`: skip the collection while the process has gained more memory blocks than this, because its pause would
+    be too long. The automatic collections continue.
+    """
+    limit = sys.getallocatedblocks() + max_blocks
+
+    def sweep_garbage() -> None:
+        began = time.thread_time()
+        if sys.getallocatedblocks() < limit:
+            gc.collect()
+        call_later(max(MIN_SWEEP_INTERVAL, (time.thread_time() - began) / MAX_SWEEP_SHARE), sweep_garbage)
+
+    call_later(MIN_SWEEP_INTERVAL, sweep_garbage)
 
 
 def tune_arrow() -> None:

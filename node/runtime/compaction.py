@@ -1,13 +1,16 @@
 """Keeps memory, log and archive within bounds: compacts ledgers, archives ended batches, loads them again.
 
-Every second a few slots are compacted: quiet slots, the largest slots if total growth is too high, and slots that still
-need the oldest file of a long log. Compacting a slot takes about a millisecond of the loop. The log's thread then makes
-the result durable, and only then is the older log removed.
+Every second a few slots are compacted: quiet slots, busy slots that have outgrown their snapshot, the largest slots if
+total growth is too high, and slots that still need the oldest file of a long log. Compacting a slot takes about a
+millisecond of the loop. The log's thread then makes the result durable, and only then is the older log removed.
+
+The slot of a frequent task is never quiet. Its pruned runs and overwritten values stay in memory until it is compacted,
+where they take several times the bytes of their updates (`make bench ONLY=site-growth`).
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,6 +49,8 @@ class CompactionPolicy(NamedTuple):
     `settled`: seconds from the end of a batch until it is archived. `growth`: bytes that all slots have grown since
     they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that
     need the oldest file are compacted. `retention`: seconds for which finished tasks without a name are remembered.
+    `slot_growth`: bytes that a busy slot must have grown before it is compacted for its own sake; a smaller value sends
+    more snapshots to replicas that lag.
     """
 
     quiet: float = 30.0
@@ -53,6 +58,7 @@ class CompactionPolicy(NamedTuple):
     growth: int = 64 << 20
     files: int = 4
     retention: float = 30 * 86_400.0
+    slot_growth: int = 256 << 10
 
 
 class Compactor:
@@ -77,6 +83,8 @@ class Compactor:
         self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
         self._changed_at: dict[int, float] = {}
+        self._outgrown_since: dict[int, float] = {}
+        self._snapshot_bytes: dict[int, int] = {}
         self._staged: dict[int, dict[Writer, int]] = {}
         """Slot -> what its staged snapshot covers"""
         self._recompact_at: dict[int, float] = {}
@@ -93,6 +101,7 @@ class Compactor:
         for data in self.batches.archive.iter_snapshots():
             slot_snapshot = snapshot.decode_snapshot(data)
             self.core.replicator.load_snapshot(slot_snapshot)
+            self._snapshot_bytes[slot_snapshot.slot] = len(data)
             self.storage.log_index.drop_compacted(
                 slot_snapshot.slot, self.core.replicator.ensure_ledger(slot_snapshot.slot).floors
             )
@@ -142,10 +151,23 @@ class Compactor:
         grown = {slot: ledger.uncompacted_bytes for slot, ledger in ledgers.items() if ledger.uncompacted_bytes}
         chosen = [slot for slot, due_at in self._recompact_at.items() if now >= due_at]
         chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= self.policy.quiet]
+        chosen += self._find_outgrown_slots(grown, now)
         if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))
         chosen += self._find_log_pinning_slots()
         return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:MAX_SLOTS_PER_ROUND]
+
+    def _find_outgrown_slots(self, grown: Mapping[int, int], now: float) -> list[int]:
+        """Return the slots that stay busy, and have grown by half of their snapshot. `grown`: slot -> bytes.
+
+        Compacting writes the whole snapshot, so its cost stays in proportion to the growth. A burst gets time to end.
+        """
+        self._outgrown_since = {
+            slot: self._outgrown_since.get(slot, now)
+            for slot, size in grown.items()
+            if size >= max(self.policy.slot_growth, self._snapshot_bytes.get(slot, 0) // 2)
+        }
+        return [slot for slot, since in self._outgrown_since.items() if now - since >= self.policy.quiet]
 
     def _find_log_pinning_slots(self) -> list[int]:
         try:
@@ -187,7 +209,10 @@ class Compactor:
 
     def stage_snapshot(self, slot: int, ledger: Ledger) -> None:
         """Stage the slot's snapshot for the next `commit_staged_rows`."""
-        self.batches.archive.stage_snapshot(slot, snapshot.encode_snapshot(ledger.build_snapshot()))
+        data = snapshot.encode_snapshot(ledger.build_snapshot())
+        self.batches.archive.stage_snapshot(slot, data)
+        self._snapshot_bytes[slot] = len(data)
+        self._outgrown_since.pop(slot, None)
         self._staged[slot] = dict(ledger.floors)
 
     def commit_staged_rows(self) -> None:

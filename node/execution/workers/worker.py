@@ -49,7 +49,7 @@ from node.execution.workers.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
-from node.tuning import tune_arrow, tune_interpreter
+from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from state.storage.cipher import Cipher
@@ -200,7 +200,9 @@ def exit_with_parent(parent: int) -> None:
 
 
 async def serve_node(sock: socket.socket) -> None:
-    await asyncio.get_running_loop().create_unix_connection(NodeConnection, sock=sock)
+    loop = asyncio.get_running_loop()
+    schedule_garbage_sweeps(loop.call_later)
+    await loop.create_unix_connection(NodeConnection, sock=sock)
     await asyncio.Event().wait()
 
 

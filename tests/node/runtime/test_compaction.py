@@ -1,4 +1,4 @@
-"""Compaction and the archive when the disk is damaged or cannot be read."""
+"""When slots are compacted, and what happens if the disk is damaged or cannot be read."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -7,6 +7,8 @@ import msgspec
 import pytest
 
 from node.problems import Refused
+from node.runtime.compaction import CompactionPolicy, Compactor
+from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.runtime.alone import LoneNode
 from tests.state.storage.test_archive import make_row
 
@@ -42,3 +44,22 @@ async def test_compaction_goes_on_when_the_log_folder_cannot_be_read(
     compactor.policy = compactor.policy._replace(quiet=0.0)
     assert list(compactor.run_round()) == [None]
     assert compactor.compactions == 1
+
+
+async def test_the_slot_of_a_frequent_task_does_not_grow_with_its_runs(node: LoneNode) -> None:
+    """It is never quiet, so it kept every pruned run until all slots together had grown by 64 MB."""
+    desk = CoreHarness()
+    desk.set_members()
+    desk.core.scheduler.keep_runs = 8
+    policy = CompactionPolicy(quiet=120.0, slot_growth=8 << 10)
+    compactor = Compactor(desk.core, node.storage, policy, flush_soon=desk.flush, clock=lambda: desk.now)
+    compactor.start()
+    desk.submit(make_spec("many", schedule="every 1m"), name="frequent")
+    (ledger,) = [ledger for ledger in desk.core.replicator.ledgers.values() if ledger.batches]
+    stored_facts = []
+    for number in range(150):
+        desk.complete_next_run(number, notes={})
+        list(compactor.run_round())
+        stored_facts.append(len(list(ledger._iter_stored_facts())))
+    assert max(stored_facts[100:]) <= 1.2 * max(stored_facts[:50])
+    assert 3 <= compactor.compactions <= 30
