@@ -292,7 +292,7 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     workers: Annotated[
         int,
-        about("Worker processes; 0 for one per CPU. Each serves one tenant; with more busy tenants, they take turns."),
+        about("Busy worker processes; 0 for one per CPU. Each serves one tenant; more tenants take turns."),
         v.make_int_parser(0, 256),
     ] = 0
     worker_memory: Annotated[

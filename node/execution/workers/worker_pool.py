@@ -1,7 +1,7 @@
 """Assigns jobs to worker processes, shares the workers between tenants, and continues the jobs of dead workers.
 
-Invariants: a worker serves one tenant for its whole life, and there are at most `size` workers. Jobs under a limit of
-`memory` form a group with additional workers of its own, to which the same rules apply.
+Invariants: a worker serves one tenant for its whole life, and at most `size` workers have a place, which they need to
+run jobs. Jobs under a limit of `memory` form a group with additional workers of its own, to which the same rules apply.
 
 Jobs that run a sink for another node form such a group too, but never wait: each tenant gets at least one worker. Their
 callers already hold a worker, so two nodes could otherwise wait for each other, and draining one would fail its caller.
@@ -13,6 +13,10 @@ all are busy and there is room. Without room, an idle worker of another tenant i
 no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so that their
 steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there are more
 tenants than workers, they take turns.
+
+A worker that gives up its place is *parked*, if there is memory for it: it stays idle until its tenant gets a place
+again. Starting a process and importing its plugins costs more than a hundred small jobs, and tenants that take turns
+would pay that at every turn.
 
 If a worker hangs or crashes while it serves several tasks, their jobs report "stopped" too, and the tasks become
 `suspects`. Only a task that had the worker to itself is blamed.
@@ -72,6 +76,9 @@ MAX_IDLE_CPU = 1.0
 
 EXTRA_SERVING_WORKERS = 2
 """Workers that may start in place of strained ones. A site can keep this many busy."""
+
+MAX_PARKED_WORKERS = 2
+"""Workers of a group that stay without a place, until `IDLE_TIMEOUT`. Each holds 40 to 100 MB."""
 
 _SERVING = MemoryScope("task", "(serving)")
 """Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
@@ -138,12 +145,12 @@ class WorkerPool:
         free = [worker for worker in self._list_available_workers(tenant, ()) if worker.ready and not worker.jobs]
         best = min(free, key=lambda worker: worker.load, default=None)
         max_workers = min(self._memory.count_allowed_workers((), self._size), (os.cpu_count() or 1) - 1)
-        if (best is None or best.load) and len(self._workers) < max_workers:
+        if (best is None or best.load) and sum(not worker.parked for worker in self._workers) < max_workers:
             self._unserved += members
             if self._unserved >= MEMBERS_PER_NEW_WORKER:
                 self._unserved = 0
                 with contextlib.suppress(OSError):  # the event loop keeps doing the work
-                    self._workers.append(Worker(self._owner, self, tenant))
+                    self._add_worker(tenant, ())
         return best
 
     def keep_warm_worker(self, tenant: str) -> None:
@@ -179,9 +186,7 @@ class WorkerPool:
         for worker in self.list_live_workers():
             worker.check_health(elapsed)
             self._count_down_probation(worker, elapsed)
-        live = self.list_live_workers()
-        for index, verdict in self._memory.find_workers_over_limit([(worker.scopes, worker.memory) for worker in live]):
-            live[index].kill(verdict)
+        self._enforce_memory_limits()
         self._stop_idle_workers(now)
         self.suspects.drop_expired_incidents(now)
         self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
@@ -209,9 +214,16 @@ class WorkerPool:
             worker
             for worker in self.list_live_workers()
             if (worker.tenant, worker.scopes) == (tenant, scopes)
-            and not (worker.draining or worker.unresponsive)
+            and not (worker.draining or worker.unresponsive or worker.parked)
             and (worker.reserved_for == suspect or not worker.load)
         ]
+
+    def _list_group(self, scopes: Scopes) -> list[Worker]:
+        """Return the workers that take up the places of this group."""
+        return [worker for worker in self._workers if worker.scopes == scopes and not worker.parked]
+
+    def _list_parked_workers(self, scopes: Scopes) -> list[Worker]:
+        return [worker for worker in self.list_live_workers() if worker.scopes == scopes and worker.parked]
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
         """Count the busy workers of each tenant in this group."""
@@ -255,7 +267,8 @@ class WorkerPool:
         """Return the worker that holds the snapshot of a pinned shard."""
         run = job.key.task, job.key.run
         usable = (worker for worker in self.list_live_workers() if worker.tenant == job.tenant and not worker.draining)
-        return next((worker for worker in usable if run in worker.held_runs and not worker.reserved_for), None)
+        usable = (worker for worker in usable if not (worker.reserved_for or worker.parked))
+        return next((worker for worker in usable if run in worker.held_runs), None)
 
     def _dequeue_job(self, key: JobKey) -> Job | None:
         """Take a waiting job out of its queue."""
@@ -270,7 +283,7 @@ class WorkerPool:
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
         """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
         available = self._list_available_workers(tenant, scopes, suspect)
-        group = [worker for worker in self._workers if worker.scopes == scopes]
+        group = self._list_group(scopes)
         if _SERVING in scopes:
             calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
             has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
@@ -281,31 +294,69 @@ class WorkerPool:
                 best.turn_began = _get_loop_time()
             return best
         if len(group) < self._memory.count_allowed_workers(scopes, self._size) or (best is None and _SERVING in scopes):
-            self._workers.append(Worker(self._owner, self, tenant, scopes))
-            return self._workers[-1]
+            return self._add_worker(tenant, scopes)
         if any(worker.leaving for worker in group):  # its place is free in a moment
             return best if any(worker.leaving and worker.load for worker in group) else None
-        idle = [worker for worker in group if _is_worker_replaceable(worker, urgent=best is None)]
+        parked = self._list_parked_workers(scopes)
+        is_brief = any(worker.tenant == tenant and not worker.was_drained for worker in parked)
+        idle = [worker for worker in group if _is_worker_replaceable(worker, urgent=best is None, is_brief=is_brief)]
         if not idle:
             return best
-        min(idle, key=lambda worker: worker.idle_since).disconnect()
-        return None
+        replaced = min(idle, key=lambda worker: worker.idle_since)
+        return self._add_worker(tenant, scopes) if self._park_worker(replaced, tenant) else None
+
+    def _add_worker(self, tenant: str, scopes: Scopes) -> Worker:
+        """Give a free place to a parked worker of the tenant, or else to a new one. Raises OSError."""
+        for worker in self._list_parked_workers(scopes):
+            if worker.tenant == tenant and not worker.unresponsive:
+                worker.parked = False
+                worker.turn_began = _get_loop_time()
+                return worker
+        self._workers.append(Worker(self._owner, self, tenant, scopes))
+        return self._workers[-1]
 
     # ---- making room
+
+    def _park_worker(self, worker: Worker, successor: str | None) -> bool:
+        """Take the place from an idle worker. Returns False if it exits instead, and holds its place until then.
+
+        `successor`: the tenant that gets the place. If it has a parked worker, the two only change places.
+        """
+        parked = self._list_parked_workers(worker.scopes)
+        staying = len(parked) - any(other.tenant == successor for other in parked)
+        room = self._memory.count_allowed_workers(worker.scopes, self._size + MAX_PARKED_WORKERS) - self._size
+        worker.parked = staying < room
+        if worker.parked:
+            worker.was_drained = worker.draining
+            worker.draining = False
+        else:
+            worker.disconnect()
+        return worker.parked
+
+    def _enforce_memory_limits(self) -> None:
+        """Kill the workers that are over a limit. If they are over it only together, the parked ones exit first."""
+        live = self.list_live_workers()
+        parked = [worker for worker in live if worker.parked]
+        for index, verdict in self._memory.find_workers_over_limit([(worker.scopes, worker.memory) for worker in live]):
+            if verdict.fault == "memory" and parked:
+                for worker in parked:
+                    worker.disconnect()
+            else:
+                live[index].kill(verdict)
 
     def _stop_idle_workers(self, now: float) -> None:
         warm = {tenant for tenant, until in self._warm_until.items() if now < until}
         for worker in self.list_live_workers():
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
-            elif worker.tenant in warm and _SERVING not in worker.scopes:
+            elif worker.tenant in warm and not (worker.parked or _SERVING in worker.scopes):
                 warm.remove(worker.tenant)
             elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
                 worker.disconnect()
 
     def _drain_worker_for_queue(self, queue_key: _QueueKey, *, waited: float, now: float) -> None:
         """Drain a busy worker for the jobs of this queue, unless room is already being made."""
-        group = [worker for worker in self._workers if worker.scopes == queue_key.scopes]
+        group = self._list_group(queue_key.scopes)
         freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
         if waited < DRAIN_AFTER or freeing >= sum(other.scopes == queue_key.scopes for other in self._queues):
             return
@@ -358,9 +409,9 @@ class WorkerPool:
     def on_idle(self, worker: Worker) -> None:
         worker.reserved_for = ""
         if worker.draining:
-            worker.disconnect()
-        else:
-            self._dispatch_jobs()
+            waiting = (key.tenant for key, _ in self._sort_queues() if key.scopes == worker.scopes)
+            self._park_worker(worker, next(waiting, None))
+        self._dispatch_jobs()
 
     def on_exit(self, worker: Worker, verdict: KillReason) -> None:
         tasks = worker.tasks
@@ -393,13 +444,17 @@ def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _is_worker_replaceable(worker: Worker, *, urgent: bool) -> bool:
-    """Check whether the worker is idle and may make room for another tenant. `urgent`: that one has no worker."""
+def _is_worker_replaceable(worker: Worker, *, urgent: bool, is_brief: bool) -> bool:
+    """Check whether the worker is idle and may make room for another tenant.
+
+    `urgent`: that one has no worker with a place. `is_brief`: it has a parked one, and its last turn ended by itself.
+    So the place is likely to come back soon, and lingering would only leave it unused.
+    """
     if worker.load:
         return False
     idle = _get_loop_time() - worker.idle_since
     turn = _get_loop_time() - worker.turn_began
-    return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
+    return (is_brief or idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
 
 
 def _build_crash_report(last: JobReport, state: str, reason: str, *, blamed: bool) -> JobReport:

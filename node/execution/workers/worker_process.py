@@ -106,6 +106,9 @@ class Worker(asyncio.Protocol):
         """It is exiting or dead, and not reaped yet."""
         self.draining = False
         """Its jobs were told to stop, to make room for others."""
+        self.parked = False
+        self.was_drained = False
+        """It is idle and has given up its place; and whether its jobs had to be stopped for that."""
         self.reserved_for = ""
         """The suspect that has this worker to itself, for another `probation` seconds."""
         self.probation = 0.0

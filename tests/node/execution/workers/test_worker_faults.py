@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.execution.workers import watchdog, worker_pool
-from node.execution.workers.watchdog import Watchdog
+from node.execution.workers.watchdog import MemoryScope, Watchdog
 from tests.node.execution.conftest import job
 from tests.node.execution.workers.test_runner import Desk, rename_job
 from tests.node.transport.kit import wait_until
@@ -32,12 +32,14 @@ class OneWorkerHarness(Desk):
         super().__init__(folder, workers=1)
         self.jobs: dict[str, Job] = {}
         self.max_processes = 0
+        self.max_busy = 0
 
     def on_report(self, report: JobReport | BundleReport) -> None:
         super().on_report(report)
         assert isinstance(report, JobReport)
         workers = [child for child in psutil.Process().children() if child.pid not in self.other_pids]
         self.max_processes = max(self.max_processes, len(workers))
+        self.max_busy = max(self.max_busy, sum(bool(worker.load) for worker in self.runner._pool._workers))
         if report.state == "stopped" and (again := self.jobs.get(report.key.task)):
             asyncio.get_running_loop().call_soon(self.runner.submit_job, replace(again, resume=report.position))
 
@@ -194,7 +196,7 @@ def test_a_worker_stays_strained_for_a_while_after_a_long_computation() -> None:
 
 
 async def test_tenants_never_share_a_process_and_the_number_of_workers_is_capped(node: OneWorkerHarness) -> None:
-    for tenant in "abc":
+    for tenant in "abcd":
         for number in range(2):
             node.submit(f"{tenant}{number}", tenant)
     pids = {}
@@ -202,18 +204,47 @@ async def test_tenants_never_share_a_process_and_the_number_of_workers_is_capped
         await node.assert_complete(task, 10)
         pids[await node.wait_for_pid(task), task[0]] = task
     assert len({pid for pid, _ in pids}) == len(pids)
-    assert node.max_processes == 1
+    assert node.max_busy == 1
+    assert node.max_processes == 1 + worker_pool.MAX_PARKED_WORKERS
+
+
+async def test_tenants_that_take_turns_keep_their_processes(node: OneWorkerHarness) -> None:
+    """Each turn began with a new process, which took far longer than its jobs."""
+    processes = set()
+    for number, tenant in enumerate("ababab"):
+        node.submit(task := f"{tenant}{number}", tenant)
+        await node.assert_complete(task, 10)
+        processes.add((tenant, await node.wait_for_pid(task)))
+    assert len(processes) == len({pid for _, pid in processes}) == 2
+    assert node.max_busy <= 1
+
+
+async def test_a_parked_worker_gives_way_to_a_memory_limit(node: OneWorkerHarness) -> None:
+    node.submit("first", "a")
+    await node.assert_complete("first", 10)
+    parked = await node.wait_for_pid("first")
+    node.submit("running", "b", **ENDLESS)
+    running = await node.wait_for_pid("running")
+    pool = node.runner._pool
+    assert node.runner.list_worker_pids() == [parked, running]
+    for worker in pool._workers:
+        worker.memory = (400 if worker.parked else 800) << 20
+    pool._memory.limits = {MemoryScope("node", ""): 1 << 30}
+    pool._enforce_memory_limits()
+    await wait_for_worker(lambda: not psutil.pid_exists(parked))
+    assert node.runner.list_worker_pids() == [running]
 
 
 async def test_tenants_take_turns_if_their_jobs_never_end(node: OneWorkerHarness) -> None:
     node.submit("endless", "a", **ENDLESS)
-    await node.wait_for_pid("endless")
+    pid = await node.wait_for_pid("endless")
     node.submit("slow-start", "b", total=1, pause=1.2)  # it needs more than one time slice
     await node.assert_complete("slow-start", 1)
     reached = len(json.loads((node.folder / "endless").read_text())[1])
     await wait_for_worker(lambda: len(json.loads((node.folder / "endless").read_text())[1]) > reached)
     assert {report.state for report in node.get_final_reports("endless")} == {"stopped"}
-    assert node.max_processes == 1
+    assert await node.wait_for_pid("endless") == pid
+    assert (node.max_busy, node.max_processes) == (1, 2)
 
 
 async def test_a_task_that_hangs_is_blamed_although_another_tenant_waits(
@@ -261,7 +292,7 @@ async def test_a_tenant_gives_up_its_second_worker_at_once(
     node.submit("other", "b")
     await node.assert_complete("other", 10)
     assert len(node.get_final_reports("first") + node.get_final_reports("second")) == 1
-    assert node.max_processes == 2
+    assert node.max_busy == 2
 
 
 async def test_a_job_that_waits_for_a_worker_can_be_stopped(node: OneWorkerHarness) -> None:
