@@ -842,6 +842,13 @@ class Postgresql(ServerDatabase):
     def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
         return f"{PLACEHOLDER}::text::{column.key_type}", str(value)
 
+    def match_encoded_keys(self, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> SqlCondition:
+        """Join a list of values. Planning a chain of ORs takes far longer than deleting its rows."""
+        bound = [[*map(self.bind_encoded, columns, key)] for key in keys]
+        rows = ", ".join(f"({', '.join(placeholder for placeholder, _ in key)})" for key in bound)
+        text = f"({', '.join(column.quoted for column in columns)}) IN (VALUES {rows})"
+        return SqlCondition(text, tuple(parameter for key in bound for _, parameter in key))
+
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """An array may have any number of dimensions, whatever its declaration says."""
         return column.type.kind == "list"

@@ -872,6 +872,10 @@ class Database(abc.ABC):
         """Return the SQL and the parameter that stand for a value from `encode_column`."""
         return PLACEHOLDER, value
 
+    def match_encoded_keys(self, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> SqlCondition:
+        """Select the rows that have one of many keys. Each key has a value from `encode_column` for each column."""
+        return match_keys(self, columns, keys, self.bind_encoded)
+
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """Tell whether the values of a field go to `encode_column` without being converted to the column's type."""
         return False

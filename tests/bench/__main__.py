@@ -35,6 +35,8 @@ BENCHMARKS = {
     "plugins": "speed and memory of each source and sink; writes docs/performance.md",
     "rate-limits": "the request rate at a target when nodes share a rate limit, under faults",
     "scheduling": "placement and start times that learn from past runs, against plain rules",
+    "site-deletes": "a large delete through a site, against the insert of the same rows",
+    "site-growth": "the memory of a site and of its main mesh over 10,000 runs; takes 35 minutes",
     "sites": "CPU and bytes for a row that a site delivers, a slow link, and the reports of 1,000 sites",
     "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
     "tenants": "what a token costs, and how tenants share three nodes",

@@ -14,7 +14,7 @@ from typing import Any
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, join_and, match_keys
+from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, join_and
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.writer import ROWS_PER_STATEMENT, ShardWriter, TableWrite, build_soft_delete
 
@@ -220,7 +220,7 @@ class ChangeWriter(ShardWriter):
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
-            where = match_keys(db, columns, keys[start : start + ROWS_PER_STATEMENT], db.bind_encoded)
+            where = db.match_encoded_keys(columns, keys[start : start + ROWS_PER_STATEMENT])
             await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT * FROM {table} WHERE {where.text}", *where.values)
 
     async def _create_scratch_table(self, name: str, selected: str) -> None:
@@ -286,9 +286,8 @@ class ChangeWriter(ShardWriter):
 
     async def _require_rows(self, table: str, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> None:
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
-            where = match_keys(
-                self.db, columns, chunk := keys[start : start + ROWS_PER_STATEMENT], self.db.bind_encoded
-            )
+            chunk = keys[start : start + ROWS_PER_STATEMENT]
+            where = self.db.match_encoded_keys(columns, chunk)
             [[count]] = await self.db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)
             if count < len(chunk):
                 raise Permanent(f"the change has only some values, and {table} lacks its row", code="refused")

@@ -679,7 +679,7 @@ class ShardWriter(SinkPart):
         for changes, keys in groups.items():
             for start in range(0, len(keys), ROWS_PER_STATEMENT):
                 chunk = keys[start : start + ROWS_PER_STATEMENT]
-                where = match_keys(db, [columns[field] for field in self._key], chunk, db.bind_encoded)
+                where = db.match_encoded_keys([columns[field] for field in self._key], chunk)
                 if on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)
                     await self.state.record_deletions(destination.table, len(chunk))

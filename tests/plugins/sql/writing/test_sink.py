@@ -158,6 +158,34 @@ async def test_delete_changes_follow_the_delete_option(base: ScratchDatabase, on
     assert len(base.read_table("t")) == (1 if on_delete == "delete" else 2)
 
 
+@pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
+@pytest.mark.parametrize(
+    ("declaration", "value"),
+    [
+        ("bigint", "n"),
+        ('text COLLATE "C"', "'k' || n"),
+        ("char(8)", "n::text"),
+        ("numeric(8, 2)", "n / 4.0"),
+        ("uuid", "md5(n::text)::uuid"),
+        ("timestamptz", "timestamptz '2026-01-01 00:00Z' + n * interval '1 h'"),
+    ],
+)
+async def test_many_deletes_match_their_whole_key(
+    postgres: ScratchDatabase, declaration: str, value: str, on_delete: str
+) -> None:
+    """PostgreSQL gets the keys as a list of values. They are more than one statement takes."""
+    postgres.run(
+        f"CREATE TABLE t (shop text, id {declaration}, n int, _deleted_at timestamptz, PRIMARY KEY (shop, id))",
+        f"INSERT INTO t SELECT shop, {value}, n FROM generate_series(1, 700) n, unnest(ARRAY['a', 'b']) shop",
+    )
+    doomed = "(shop = 'a') = (n % 3 = 0)"
+    keys = postgres.fetch_rows(f"SELECT shop, to_json(id) #>> '{{}}' AS id FROM t WHERE {doomed}")
+    expected = postgres.fetch_rows(f"SELECT shop, n FROM t WHERE NOT {doomed} ORDER BY 1, 2")
+    changes = [{**key, "_change": "delete"} for key in keys]
+    await write_run(postgres, changes, on_delete=on_delete, reports_deletes=True, mode="upsert", key=("shop", "id"))
+    assert postgres.fetch_rows("SELECT shop, n FROM t WHERE _deleted_at IS NULL ORDER BY 1, 2") == expected
+
+
 async def test_each_stream_gets_its_own_table(base: ScratchDatabase) -> None:
     sink = SqlSink()
     await sink.initialize(make_context(SqlSink.Options(url=base.url, table="copy_{stream}")))
