@@ -308,7 +308,7 @@ class WorkerPool:
     def _add_worker(self, tenant: str, scopes: Scopes) -> Worker:
         """Give a free place to a parked worker of the tenant, or else to a new one. Raises OSError."""
         for worker in self._list_parked_workers(scopes):
-            if worker.tenant == tenant and not worker.unresponsive:
+            if worker.tenant == tenant:
                 worker.parked = False
                 worker.turn_began = _get_loop_time()
                 return worker
@@ -325,7 +325,7 @@ class WorkerPool:
         parked = self._list_parked_workers(worker.scopes)
         staying = len(parked) - any(other.tenant == successor for other in parked)
         room = self._memory.count_allowed_workers(worker.scopes, self._size + MAX_PARKED_WORKERS) - self._size
-        worker.parked = staying < room
+        worker.parked = staying < room and not worker.unresponsive
         if worker.parked:
             worker.was_drained = worker.draining
             worker.draining = False
