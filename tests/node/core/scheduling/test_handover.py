@@ -21,7 +21,8 @@ def start_long_job(plugin: str) -> tuple[list[CoreHarness], str, CoreHarness]:
         steward.end_plan(plan, "x")
     advance_all(desks, 0.3)
     (executor,) = [desk for desk in desks if desk.jobs]
-    executor.end_job(*executor.jobs.values(), "progress", initial_records=0)  # type: ignore[call-arg]  # one job
+    (job,) = executor.jobs.values()
+    executor.end_job(job, "progress", initial_records=0)
     advance_all(desks, 1.5)
     return desks, task, steward
 
