@@ -24,6 +24,7 @@ from collect_node.plugin import (
     SinkHistory,
 )
 from collect_node.plugin.capabilities import Capability
+from collect_node.plugin.changes import Alteration
 from collect_node.plugin.data import SinkContent
 from plugins.definitions import Definitions
 
@@ -217,6 +218,17 @@ class ReadsDefinitions(Capability):
     @abstractmethod
     async def read_definitions(self) -> Definitions:
         """Describe at least the tables that the options select. The statements do not grow with their number."""
+
+
+class AltersMirrors(Capability):
+    """A sink that `mirrors_changes` renames, drops, widens and fills the columns of a copy without a load."""
+
+    @abstractmethod
+    async def alter_mirror(self, expected: Position, stream: str, alteration: Alteration) -> None:
+        """Apply an alteration to the copy of a stream. Called directly after the commit of the position `expected`.
+
+        It need not be atomic or repeatable. If it raises Permanent or is interrupted, the table is loaded again.
+        """
 
 
 class OmitsTables(Capability):

@@ -21,6 +21,8 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from collect_node.plugin.types import Schema
+
 CHANGE = "_change"
 CHANGED_AT = "_changed_at"
 UNCHANGED = "_unchanged"
@@ -112,6 +114,54 @@ class MirrorCounter(Protocol):
         """Return those of the named tables whose copies somebody else has emptied or dropped."""
 
 
+class Alteration(msgspec.Struct, frozen=True, kw_only=True):
+    """A change of a table's definition whose effect on the rows is known, so that its mirror needs no load.
+
+    Attributes:
+        schema: The columns and the key afterwards. A new column is NULL in the existing rows, unless it is `filled`.
+        dropped: The old names of the columns that are gone.
+        renamed: The old name of a column -> its new name.
+        widened: The new names of the columns whose type allows more values now. Their values are unchanged.
+        filled: A new column -> the value that all existing rows have, in its JSON form.
+        new_name: The new name of the table; "" if it keeps its name.
+
+    """
+
+    schema: Schema
+    dropped: tuple[str, ...] = ()
+    renamed: dict[str, str] = {}
+    widened: tuple[str, ...] = ()
+    filled: dict[str, Any] = {}
+    new_name: str = ""
+
+    @property
+    def changes_rows(self) -> bool:
+        """Whether a stored row differs from that of the source afterwards, by a name or by a value."""
+        return bool(self.dropped or self.renamed or self.filled or self.new_name)
+
+    def describe(self) -> str:
+        """Say what has happened in the source, without any value."""
+        parts = [f"it was renamed to {self.new_name}"] * bool(self.new_name)
+        parts += [f"column {name} was dropped" for name in self.dropped]
+        parts += [f"column {old} was renamed to {new}" for old, new in self.renamed.items()]
+        parts += [f"column {name} has a wider type" for name in self.widened]
+        parts += [f"column {name} was added with a default" for name in self.filled]
+        return ", ".join(parts)
+
+
+class MirrorEditor(Protocol):
+    """The part of the node that applies an `Alteration` to the mirror of a table."""
+
+    def explain_obstacle(self, table: str) -> str:
+        """Say why the task never alters the copy of this table; "" if it may try."""
+
+    async def alter_copy(self, table: str, alteration: Alteration, *, is_only_table: bool) -> str:
+        """Alter the copy, and return "". Call it directly after a commit.
+
+        Otherwise return the reason. The copy may be partly altered then, and also after an error, so it needs a load.
+        """
+
+
 class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     """What a source that `captures_changes` must know about its task.
 
@@ -130,6 +180,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
         counter: None if nothing is written, as in a preview.
         refuses_tables: A preview raises for a table that cannot be followed. A task that has begun only stops it.
+        editor: None if the sink holds no mirror, or if nothing is written.
 
     """
 
@@ -146,6 +197,15 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     needs_old_rows: bool = False
     counter: MirrorCounter | None = None
     refuses_tables: bool = True
+    editor: MirrorEditor | None = None
+
+    def may_alter(self, table: str) -> bool:
+        """Check whether an `Alteration` of this table is offered to the sink."""
+        return self.editor is not None and not self.editor.explain_obstacle(table)
+
+    def may_rename(self, table: str, new_name: str) -> bool:
+        """Check whether the copy of a table may follow it to a new name."""
+        return self.may_alter(table) and self.may_alter(new_name) and table not in self.named_tables
 
 
 class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,6 +250,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
         min_rows: The rows that the last count has found in its mirror, less those that the task has deleted since.
         writes: The changes and loads that its mirror has got since that count.
+        is_altering: Its copy is altered after this checkpoint. If the task resumes here, the table needs a load.
 
     """
 
@@ -208,6 +269,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     count: RowCount | None = None
     min_rows: int = 0
     writes: int = 0
+    is_altering: bool = False
 
     def forget_counts(self) -> None:
         """Note that a load has replaced the rows of the mirror."""

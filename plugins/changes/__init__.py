@@ -5,6 +5,7 @@
     follower   turns the log into batches and checkpoints
     loads      loads tables while the others keep streaming
     stops      stops a table that has a fault, and decides when it is tried again
+    packing    keeps the columns of a table in a checkpoint
 
 `collect_node.plugin.changes` describes the batches that result.
 

@@ -6,6 +6,9 @@ had. A transaction that is larger than a window spans several. It has no checkpo
 
 The catalogue is read every few seconds, because a log does not show everything: new tables, for example, or a column
 that was added with a default.
+
+An `Alteration` is applied to a mirror between two commits. The first marks the table as `is_altering`, and the second
+removes the mark. A task that resumes at the first cannot know how far the sink has got, so it loads the table again.
 """
 
 import asyncio
@@ -34,19 +37,32 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import (
     CHANGE,
+    CHANGE_FIELDS,
     CHANGED_AT,
     OLD_ROW,
     PREVIOUS_KEY,
     SEQUENCE,
     TABLE,
     UNCHANGED,
+    Alteration,
     ChangePosition,
     ChangeStep,
     TableState,
 )
 from collect_node.plugin.types import INT64, TEXT
 from plugins.changes.loads import TableLoads
-from plugins.changes.log import CatalogChange, Change, Commit, Event, LogSource, Reload, TableInfo, TablePage, Truncate
+from plugins.changes.log import (
+    Alter,
+    CatalogChange,
+    Change,
+    Commit,
+    Event,
+    LogSource,
+    Reload,
+    TableInfo,
+    TablePage,
+    Truncate,
+)
 from plugins.changes.stops import TableStops
 from plugins.messages import to_idle_seconds
 from plugins.option_decoding import find_nearest_name
@@ -65,6 +81,8 @@ POLL_SHARE = 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 COPY_CHECK_SECONDS = 10.0
 """How often the mirrors are checked for having been emptied, within the same share of the time."""
+MAX_COMMON_PRECISION = 38
+"""The digits of the widest decimal that every sink has."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
@@ -94,6 +112,8 @@ class LogFollower:
         self._stops = source.stops or TableStops(retries=False, refresh_command=source.context.refresh_command)
         self._dropped: dict[str, Any] = {}
         """A table that has left the catalogue -> the position up to which the log may still have its changes."""
+        self._alterations: dict[str, Alter] = {}
+        """Table -> what must be applied to its copy after the next commit."""
         self._seen = Counter[str]()
         """Table -> its changes in the current transaction."""
         self._log_end: tuple[Any, float] | None = None
@@ -129,6 +149,8 @@ class LogFollower:
         try:
             await self._open_log()
             yield True
+            if await self._alter_copies():
+                yield True
             await self._count_new_copies()
             while True:
                 if not self._in_transaction and time.monotonic() >= self._check_copies_at:
@@ -146,7 +168,11 @@ class LogFollower:
                     await self._poll_catalog()
                 self._loads.start_reads(self._position.log)
                 is_idle = is_idle and self._is_idle()
-                yield is_idle or bool(finished)
+                yield is_idle or bool(finished or self._alterations)
+                if await self._alter_copies():
+                    is_idle = False
+                    yield True
+                    await self._count_new_copies()
                 await self._stop_edited_tables(finished)
                 if finished and self._swap_tables(await self._loads.list_finished_tables(self._position.log), finished):
                     yield True
@@ -173,6 +199,8 @@ class LogFollower:
         self._parts = now = int(source.context.clock() * 1e6)
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
+        for state in self._position.tables.values():
+            state.live = state.live and not state.is_altering
         await self._poll_catalog()
         self._is_first = False
         self._has_copy = False
@@ -222,6 +250,7 @@ class LogFollower:
             fullness = max(len(events) / WINDOW_EVENTS, size / WINDOW_BYTES)
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
             is_due = not read or fullness >= 1 or time.monotonic() - began >= WINDOW_SECONDS
+            is_due = is_due or Alter in map(type, read[-2:])
             if fullness >= 2 or (is_due and not is_open):
                 self._in_transaction = is_open
                 return events, size
@@ -287,6 +316,9 @@ class LogFollower:
     async def _handle_event(self, event: Event) -> None:
         if isinstance(event, CatalogChange):
             self._poll_at = 0
+        elif isinstance(event, Alter):
+            self._poll_at = 0
+            await self._note_alteration(event)
         elif isinstance(event, Truncate | Reload) and (state := self._position.tables.get(event.table)):
             if isinstance(event, Truncate):
                 self._seen[event.table] += 1
@@ -378,6 +410,9 @@ class LogFollower:
             if name in self._catalog and (self._catalog[name].version == tables[name].version or not tables[name].load):
                 self._stops.add_fault(TableError(name, str(error), code=error.code))
         self._loads.failures = {}
+        for info in self._catalog.values():
+            if info.alter is not None:
+                await self._note_alteration(info.alter)
         for name in tables.keys() - self._catalog.keys():
             if not self._selects_table(name):
                 self._loads.cancel_load(name)
@@ -391,13 +426,15 @@ class LogFollower:
             await self._stop_table(name, "dropped", _DROPPED)
         load = _create_load_id()
         for name, info in self._catalog.items():
-            await self._update_table(name, info, load)
+            if name in tables or not (self._dropped and self._task.may_alter(name)):  # the log may show a new name
+                await self._update_table(name, info, load)
 
     async def _stop_dropped_tables(self) -> None:
         """Stop the dropped tables whose last changes have been read."""
         for name, end in [*self._dropped.items()]:
             if self._source.has_reached(self._position.log, end):
                 await self._stop_table(name, "dropped", _DROPPED)
+                self._poll_at = 0
 
     def _require_named_tables(self) -> None:
         """Raise Permanent for a name in `[streams]` that no table has. It may be meant to skip or to mask one."""
@@ -440,7 +477,7 @@ class LogFollower:
             self._loads.add_load(name, state, keyless=info.keyless)
         elif state.version not in (None, info.version):
             self._urgent = True
-            if self._task.mirrors:
+            if self._task.mirrors and not (info.alter or state.is_altering):
                 await self._announce_columns(name)
         state.version = info.version
         if not problem:
@@ -472,6 +509,8 @@ class LogFollower:
         rules = self._task.get_rules(name)
         if state.status:
             return Reload(name, "it is back" if state.status == "dropped" else "it can be followed again")
+        if state.is_altering and not state.live:
+            return Reload(name, "the task was interrupted while it altered the copy")
         if info.reload is not None:
             return info.reload
         if rules.digest != state.digest:
@@ -490,7 +529,8 @@ class LogFollower:
         state = self._position.tables[name]
         info = self._catalog.get(name, TableInfo(None))
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
-        state.live = state.live and reload.compatible and not info.keyless
+        state.live = state.live and reload.compatible and not (info.keyless or state.is_altering)
+        state.is_altering = False
         state.load = load
         state.ranges = None
         state.status = ""
@@ -516,6 +556,7 @@ class LogFollower:
             is_repeated = bool(state.code) and state.reason == reason
             self._loads.cancel_load(name)
             state.live = False
+            state.is_altering = False
             state.load = ""
             state.ranges = None
             state.status = status
@@ -581,6 +622,76 @@ class LogFollower:
             state.reason = ""
             state.code = ""
         return bool(names)
+
+    # ---- alterations
+
+    async def _note_alteration(self, alter: Alter) -> None:
+        """Have a copy altered after the next commit, or begin a load. A history needs one if its rows are outdated."""
+        name, alteration = alter
+        state = self._position.tables.get(name)
+        editor = self._task.editor
+        if state is None or not (state.live or state.load) or (state.live and self._stops.get_fault(name)):
+            return
+        if {*CHANGE_FIELDS}.intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
+            await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))
+        elif alteration.new_name:
+            self._note_new_name(alter)
+        elif not (alteration.changes_rows or (alteration.widened and self._task.mirrors)):
+            self._announce_alteration(alter)
+        elif state.load:
+            await self._reload_altered_table(alter, "")
+        elif self._task.may_alter(name):
+            state.is_altering = True
+            self._alterations[name] = alter
+        elif _is_plain_widening(alteration):
+            self._announce_alteration(alter)
+        else:
+            await self._reload_altered_table(alter, editor.explain_obstacle(name) if editor else "")
+
+    def _announce_alteration(self, alter: Alter) -> None:
+        if self._task.mirrors and self._position.tables[alter.table].live:
+            self._add_batch(alter.table, "", [], alter.alteration.schema)
+
+    def _note_new_name(self, alter: Alter) -> None:
+        """Move the state of a table to its new name. Otherwise one table counts as dropped, and the other as new."""
+        tables = self._position.tables
+        old = alter.table
+        new = alter.alteration.new_name
+        is_free = new not in tables and self._selects_table(new)
+        if is_free and tables[old].live and not tables[old].load and self._task.may_rename(old, new):
+            self._dropped.pop(old, None)
+            tables[new] = replace(tables.pop(old), is_altering=True)
+            tables[new].forget_counts()  # the last changes are counted under its old name
+            self._alterations[new] = alter
+
+    async def _reload_altered_table(self, alter: Alter, obstacle: str) -> None:
+        name, alteration = alter
+        if name in self._dropped and not self._task.mirrors:  # there is nothing to load, and the changes go on
+            return
+        reason = alteration.describe() + (f", and {obstacle}" if obstacle else "")
+        is_compatible = not (alteration.dropped or alteration.renamed or alteration.widened)
+        await self._handle_event(Reload(name, reason, compatible=is_compatible))
+
+    async def _alter_copies(self) -> bool:
+        """Apply the alterations whose marks were just committed. Returns whether there were any."""
+        tables = self._position.tables
+        pending = self._alterations
+        self._alterations = {}
+        for name, (old_name, alteration) in pending.items():
+            assert self._task.editor is not None
+            state = tables.get(name, TableState())
+            is_due = state.is_altering and state.live
+            obstacle = ""
+            if is_due:
+                stored = replace(alteration, schema=build_record_schema(alteration.schema, mirrors=True))
+                obstacle = await self._task.editor.alter_copy(old_name, stored, is_only_table=len(tables) == 1)
+            if obstacle:
+                await self._reload_altered_table(Alter(name, alteration), obstacle)
+            state.is_altering = False
+            if name != old_name and (obstacle or not is_due):
+                tables.setdefault(old_name, TableState(version=state.version))
+                await self._stop_table(old_name, "dropped", _DROPPED_EARLY)
+        return bool(pending)
 
     # ---- the batches
 
@@ -676,6 +787,13 @@ class LogFollower:
         position.lag = 0 if is_current else round(max(0, now - (self._behind_since or now)), 3)
         position.lag_bytes = self._source.measure_distance(position.log, self._latest_end)
         return msgspec.to_builtins(position)
+
+
+def _is_plain_widening(alteration: Alteration) -> bool:
+    """Check whether an alteration only widens columns, and in a way that any sink follows with its next batch."""
+    types = [field.type for field in alteration.schema.fields if field.name in alteration.widened]
+    are_common = all(0 < (own.precision or 0) <= MAX_COMMON_PRECISION for own in types if own.kind == "decimal")
+    return are_common and not alteration.changes_rows and {*alteration.widened}.isdisjoint(alteration.schema.key)
 
 
 def _create_load_id() -> str:

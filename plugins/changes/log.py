@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.changes import Alteration, ChangePosition
 from plugins.changes.stops import StopsTables
 from plugins.table_names import matches_name
 
@@ -55,11 +55,21 @@ class Reload(NamedTuple):
     refreshes: bool = False
 
 
+class Alter(NamedTuple):
+    """The definition of the table has changed here, and later changes have the new one.
+
+    It is a transaction of its own, and its `Commit` must end the list of events.
+    """
+
+    table: str
+    alteration: Alteration
+
+
 class CatalogChange(NamedTuple):
     """Some table may have been created, changed or dropped, so `list_tables` should be called soon."""
 
 
-Event = Change | Commit | Truncate | Reload | CatalogChange
+Event = Change | Commit | Truncate | Reload | Alter | CatalogChange
 
 
 class TableInfo(NamedTuple):
@@ -75,6 +85,8 @@ class TableInfo(NamedTuple):
         old_rows_remedy: How to make the log hold its whole rows before each change; "" if it does.
         needs_full_rows: The sink may lack the earlier version of a changed row, as when an update brings it into a row
             filter. Values that the log omits are therefore read from the table.
+        alter: Set if it has changed since the known version in a way that needs no load. It names the table as it was
+            known. If the task `may_alter` it, all later events must have the new definition, also the older ones.
 
     """
 
@@ -85,6 +97,7 @@ class TableInfo(NamedTuple):
     keyless: bool = False
     old_rows_remedy: str = ""
     needs_full_rows: bool = False
+    alter: Alter | None = None
 
 
 class TablePage(NamedTuple):

@@ -10,6 +10,8 @@
     position       names a place in the binary log
     transactions   finds the committed events
     statements     classifies DDL statements
+    columns        parses the definition of a column
+    forms          applies ALTER TABLE to the columns of a table
     catalog        knows the columns that each table had at a place in the log
     rows           turns rows into changes
 

@@ -23,12 +23,18 @@ _MEMBER = re.compile(r"'((?:[^'\\]|''|\\.)*)'", re.DOTALL)
 _ESCAPES = {"''": "'", r"\0": "\0", r"\n": "\n", r"\r": "\r", r"\Z": "\x1a", "\\\\": "\\"}
 
 
-async def read_members(db: Mysql, table: str, column: str, declaration: str, charset: str) -> list[Member]:
-    """Return the empty value, followed by the members of a column. `table` is quoted."""
+def parse_members(declaration: str, charset: str) -> list[Member]:
+    """Return the empty value, followed by the members of a column as far as its declaration shows them."""
     members: list[Member] = ["" if charset else b""]
     for escaped in _MEMBER.findall(declaration):
         text = re.sub(r"''|\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), escaped)
         members.append(None if not charset or ("?" in text and charset in _WIDE_CHARSETS) else text)
+    return members
+
+
+async def read_members(db: Mysql, table: str, column: str, declaration: str, charset: str) -> list[Member]:
+    """Return the empty value, followed by the members of a column. `table` is quoted."""
+    members = parse_members(declaration, charset)
     quoted = db.quote_name(column)
     is_set = declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:

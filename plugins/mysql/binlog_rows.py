@@ -117,14 +117,21 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
                 ]
             hashes = await db.fetch_rows(_HASH_INDEXES, schema, table) if engine != "MEMORY" else ()
             columns += [DeclaredColumn(f"DB_ROW_HASH_{number + 1}", "bigint") for number in range(len(hashes))]
-    decoders = {name: await load_text_decoder(db, name) for name in {column.charset for column in columns} if name}
     members = {
         name: await read_members(db, db.quote_table(schema, table), name, declaration, charset)
         for name, declaration, charset, _ in columns
         if declaration.startswith(("enum", "set"))
     }
+    return await build_layout(db, columns, len(columns) - declared, members)
+
+
+async def build_layout(
+    db: Mysql, columns: Sequence[DeclaredColumn], hidden: int, members: Mapping[str, Sequence[Member]]
+) -> TableLayout:
+    """Return the layout of a table with these columns, which need not exist."""
+    is_mariadb = "MariaDB" in db.connection.server_version
+    decoders = {name: await load_text_decoder(db, name) for name in {column.charset for column in columns} if name}
     [[mode]] = await db.fetch_rows("SELECT @@sql_mode")
-    hidden = len(columns) - declared
     return TableLayout(columns, decoders, await read_collations(db), is_mariadb, hidden, members, "PAD_CHAR" in mode)
 
 

@@ -1,9 +1,11 @@
 """Knows the columns that the tables of MySQL or MariaDB have at the current place of the binary log.
 
-By default the log names no columns, and the catalogue only has the present ones. They fit an earlier event if nothing
-but new columns at the end came in between. Otherwise the table is loaded again, and its events are skipped up to the
-place at which the catalogue was read. Each DDL statement is in the log before the events that need it, so a change that
-was undone in the meantime is noticed too.
+By default the log names no columns, and the catalogue only has the present ones. So the checkpoint keeps the form of
+each table, and `forms` applies each ALTER TABLE to it. The log has a statement before the events that need it.
+
+The catalogue checks that work: once the log has reached it, the two must agree. If they do not, or if a statement is
+not understood, the table is loaded again. It gets the form of the catalogue, and its events are skipped up to the place
+at which that was read.
 """
 
 import re
@@ -17,11 +19,17 @@ import msgspec
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangePosition
 from plugins.changes.log import Reload, TableInfo
-from plugins.mysql.binlog_rows import TableLayout, read_layout
+from plugins.changes.packing import pack_definition, unpack_definition
+from plugins.mysql.binlog_members import parse_members
+from plugins.mysql.binlog_rows import DeclaredColumn, TableLayout, build_layout, read_layout
+from plugins.mysql.columns import FormColumn, ServerRules, UnknownSyntax, normalize_declaration
 from plugins.mysql.dialect import Mysql
+from plugins.mysql.forms import FormChange, TableForm, apply_clauses, is_column_clause
 from plugins.mysql.position import LogOffset
 from plugins.mysql.server import MysqlServer, explain_grant
 from plugins.mysql.statements import Cascade, Statement, TableName, parse_cascades
+from plugins.mysql.transactions import Executed
+from plugins.sql.database import Row
 from plugins.sql.reading import relation
 from plugins.sql.reading.relation import Relation
 
@@ -31,43 +39,29 @@ CASCADE_PAUSE = 5
 """A continuous task waits this many times as long as the last load took before it follows a cascade with the next."""
 
 
-class ShownColumn(NamedTuple):
-    """A column as SHOW FULL COLUMNS has it. `is_filled`: old rows have a value if it is added."""
-
-    name: str
-    declaration: str
-    collation: str | None
-    is_generated: bool
-    is_filled: bool
-
-
 class TableDefinition(NamedTuple):
-    """`text`: that of SHOW CREATE TABLE. `columns` include the invisible ones. Without `described` it has a problem."""
+    """`text`: that of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem."""
 
     text: str
-    columns: Sequence[ShownColumn] = ()
+    form: TableForm | None = None
     described: Relation | None = None
     layout: TableLayout | None = None
     cascades: Sequence[Cascade] = ()
     problem: str = ""
 
     @property
-    def version(self) -> list[Any]:
-        return self._build_version(len(self.columns))
+    def columns(self) -> Sequence[FormColumn]:
+        """The declared columns, including the invisible ones."""
+        return self.form.columns[: len(self.form.columns) - self.form.hidden] if self.form else ()
+
+    @property
+    def version(self) -> int:
+        columns = [(column.name, column.storage) for column in self.columns]
+        return zlib.crc32(msgspec.json.encode([self.form and self.form.key, columns]))
 
     @property
     def generated(self) -> set[str]:
         return {column.name for column in self.columns if column.is_generated}
-
-    def _build_version(self, count: int) -> list[Any]:
-        key = self.described and self.described.primary_key
-        visible = self.described.columns if self.described else {}
-        columns = [(*column[:4], column.name in visible) for column in self.columns[:count]]
-        return [count, zlib.crc32(msgspec.json.encode([key, columns]))]
-
-    def extends(self, version: Sequence[Any]) -> bool:
-        """Check whether the table has at most got new columns at its end since an earlier version."""
-        return self._build_version(version[0]) == version
 
     @property
     def warning(self) -> str:
@@ -111,13 +105,7 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
     engine = "".join(re.findall(r"^\) ENGINE=(\w+)", text, re.MULTILINE)[:1])
     if not text.startswith("CREATE TABLE") or engine.upper() in ("FEDERATED", "MRG_MYISAM", "CONNECT", "SPIDER"):
         return TableDefinition(text, problem="its rows are those of other tables; follow these, and exclude it")
-    columns = []
-    for column, declared, collation, null, _, default, extra, *_ in await db.fetch_rows(
-        f"SHOW FULL COLUMNS FROM {quoted}"
-    ):
-        is_generated = re.search(r"(VIRTUAL|STORED) GENERATED", extra) is not None
-        is_filled = is_generated or null == "NO" or default is not None
-        columns.append(ShownColumn(column, declared, collation, is_generated, is_filled))
+    shown = await db.fetch_rows(f"SHOW FULL COLUMNS FROM {quoted}")
     try:
         described = await relation.describe_table(db, *name, ())
     except Permanent as error:
@@ -127,7 +115,56 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
         return TableDefinition(text, problem=f"a column of its key is invisible; {remedy}")
     if described.keyless and engine != "InnoDB":
         return TableDefinition(text, problem=f"it has no key; run `ALTER TABLE {quoted} ADD PRIMARY KEY (...)`")
-    return TableDefinition(text, columns, described, await read_layout(db, *name), [*parse_cascades(text, name[0])])
+    layout = await read_layout(db, *name)
+    cascades = [*parse_cascades(text, name[0])]
+    columns = _list_form_columns(shown, described, layout)
+    options = re.search(r"^\).* DEFAULT CHARSET=(\w+)(?: COLLATE=(\w+))?", text, re.MULTILINE)
+    collation = (options[2] or options[1]) if options else ""
+    form = TableForm(columns, layout.hidden, described.primary_key, collation, bool(cascades))
+    return TableDefinition(text, form, described, layout, cascades)
+
+
+def _list_form_columns(shown: Sequence[Row], described: Relation, layout: TableLayout) -> list[FormColumn]:
+    """`shown`: the rows of SHOW FULL COLUMNS."""
+    ends = {column.name for column in layout.columns if column.is_row_end}
+    columns = [
+        FormColumn(
+            name,
+            normalize_declaration(declared),
+            collation or "",
+            is_json=bool(collation) and name in described.columns and described.columns[name].declaration == "json",
+            is_generated=re.search(r"(VIRTUAL|STORED) GENERATED", extra) is not None,
+            is_visible=name in described.columns,
+            is_row_end=name in ends,
+            is_nullable=null != "NO",
+            is_counter="auto_increment" in extra,
+        )
+        for name, declared, collation, null, _, _, extra, *_ in shown
+    ]
+    hidden = layout.columns[len(layout.columns) - layout.hidden :]
+    return columns + [
+        FormColumn(own.name, own.declaration, is_visible=False, is_row_end=own.is_row_end) for own in hidden
+    ]
+
+
+async def _build_definition(db: Mysql, name: str, form: TableForm) -> TableDefinition:
+    """Describe a table in a form that the catalogue no longer has."""
+    declared = [
+        DeclaredColumn(own.name, own.declaration, "" if own.charset == "binary" else own.charset, own.is_row_end)
+        for own in form.columns
+    ]
+    members = {
+        own.name: parse_members(own.declaration, own.charset)
+        for own in declared
+        if own.declaration.startswith(("enum", "set"))
+    }
+    columns = {
+        own.name: db.build_column(own.name, own.declaration, own.collation, is_json=own.is_json)
+        for own in form.columns
+        if own.is_visible
+    }
+    described = Relation(name=name, source="", columns=columns, primary_key=form.key, keyless=not form.key)
+    return TableDefinition("", form, described, await build_layout(db, declared, form.hidden, members))
 
 
 class CatalogNotes(msgspec.Struct):
@@ -140,6 +177,9 @@ class CatalogNotes(msgspec.Struct):
         cascaded: The tables that a foreign key may have changed since their last load.
         partial: The tables for which the log has had an insert without all values.
         wide: Table -> the columns that need their `Column.fallback`.
+        adopted: Table -> the place at which its form was taken from the catalogue, until the log is there.
+        forms: Table -> its packed `TableForm` at this place of the log.
+        first_look: The end of the log when the first forms had been read. They may or may not show earlier DDL.
 
     """
 
@@ -148,6 +188,21 @@ class CatalogNotes(msgspec.Struct):
     cascaded: dict[str, str] = {}
     partial: list[str] = []
     wide: dict[str, list[str]] = {}
+    adopted: dict[str, LogOffset] = {}
+    forms: dict[str, str] = {}
+    first_look: LogOffset | None = None
+
+
+class Redefinition(NamedTuple):
+    """A table has got other columns or a `new_name`, and its values are known."""
+
+    table: str
+    change: FormChange
+    new_name: str = ""
+
+    @property
+    def changes_names(self) -> bool:
+        return bool(self.new_name or self.change.renamed or self.change.dropped)
 
 
 class LogCatalog:
@@ -168,6 +223,13 @@ class LogCatalog:
         self._loads: dict[str, tuple[float, float]] = {}
         """Table -> when its last load for a cascade was first and last seen."""
         self._refreshed_at: float | None = None
+        self._rules: ServerRules | None = None
+        self._new_names: set[str] = set()
+        """The tables that have got their forms by a RENAME since the last look."""
+        self._logged: dict[str, tuple[str, TableDefinition | None, TableDefinition]] = {}
+        """Table -> a packed form, the catalogue's definition at that time, and the definition for that form."""
+        self._checks: dict[str, tuple[TableDefinition, LogOffset]] = {}
+        """Table -> a definition that differs from its form, and the place at which the two must agree."""
 
     def fold_name(self, name: TableName) -> TableName:
         return self._server.fold_name(name[0]), self._server.fold_name(name[1])
@@ -189,14 +251,25 @@ class LogCatalog:
                 self.definitions.pop(key, None)
             if is_due or key not in self.definitions or self.definitions[key].problem:
                 await self.refresh_table(db, key)
-            if key not in before and key in self.definitions:
-                if known.get(name) is not None:
-                    await self._compare_versions(db, key, known[name])
-                elif name not in known and (known or not is_first):
-                    await self._skip_events(db, name)
+            is_new = name not in self.notes.forms or name not in known
+            if is_first and not known:
+                self._adopt_form(name)
+            elif is_new and name in known and self._get_present_form(name):
+                await self.discard_events(db, name, "it was replaced")
+            elif is_new and not (name in self.notes.forms and name in self._new_names):
+                await self._skip_events(db, name)
+            else:
+                await self._check_form(db, name, reached)
+        if is_first and not known:
+            self.notes.first_look = await self._server.find_log_end(db)
+        self._new_names = set()
+        kept = {*self.followed.values()}
+        self.notes.forms = {name: form for name, form in self.notes.forms.items() if name in kept}
+        self._logged = {name: logged for name, logged in self._logged.items() if name in kept}
         await self._find_parents(db, refresh=is_due)
         notes = self.notes
         definitions = self.definitions
+        notes.adopted = {name: place for name, place in notes.adopted.items() if reached < place}
         notes.skips = {name: places for name, places in notes.skips.items() if reached < places[1]}
         reloads = {**self._take_cascades(), **notes.reloads}
         notes.reloads = {}
@@ -207,41 +280,142 @@ class LogCatalog:
         }
 
     async def refresh_table(self, db: Mysql, key: TableName) -> None:
-        """Read a definition again, and request a load if its changes need one."""
-        old = self.definitions.get(key)
-        if (new := await read_definition(db, key, old)) is None:
+        """Read the definition that a table has now."""
+        if (new := await read_definition(db, key, self.definitions.get(key))) is None:
             self.definitions.pop(key, None)
         else:
             self.definitions[key] = new
-        if key in self.followed and old is not None and new is not old:
-            await self._compare_versions(db, key, old.version)
 
-    async def _compare_versions(self, db: Mysql, key: TableName, version: Sequence[Any]) -> None:
-        name = self.followed[key]
-        new = self.definitions.get(key)
-        if new is None or not new.extends(version):
-            await self.discard_events(db, name, "its columns or its key have changed" if new else "it was replaced")
-        elif any(column.is_filled for column in new.columns[version[0] :]):
-            self.request_load(name, "a column was added with a default")
+    # ---- forms
 
-    async def apply_ddl(self, db: Mysql, statement: Statement, offset: LogOffset) -> None:
-        """Take note of DDL at this place of the log."""
+    def _get_present(self, table: str) -> TableDefinition | None:
+        return self.definitions.get(self.fold_name((self._database, table)))
+
+    def _get_present_form(self, table: str) -> TableForm | None:
+        present = self._get_present(table)
+        return present.form if present else None
+
+    def _adopt_form(self, table: str) -> None:
+        self._checks.pop(table, None)
+        if (form := self._get_present_form(table)) is None:
+            self.notes.forms.pop(table, None)
+        else:
+            self.notes.forms[table] = pack_definition(form)
+
+    def get_logged(self, table: str) -> TableDefinition | None:
+        """Return the result of `describe_logged` if it is at hand, which needs no connection."""
+        packed, present, logged = self._logged.get(table, ("", None, None))
+        return logged if packed == self.notes.forms.get(table) and present is self._get_present(table) else None
+
+    async def describe_logged(self, db: Mysql, table: str) -> TableDefinition | None:
+        """Describe a followed table as it is at this place of the log; None if that is unknown."""
+        if (logged := self.get_logged(table)) is not None or table not in self.notes.forms:
+            return logged
+        form = unpack_definition(self.notes.forms[table], TableForm)
+        logged = present = self._get_present(table)
+        if logged is None or logged.form is None or not logged.form.matches(form):
+            logged = await _build_definition(db, table, form)
+        self._logged[table] = self.notes.forms[table], present, logged
+        return logged
+
+    async def _check_form(self, db: Mysql, table: str, reached: LogOffset) -> None:
+        """Request a load if the log has reached a definition of the catalogue, and has not led to its form."""
+        present = self._get_present(table)
+        if present is None or present.form is None or await self.describe_logged(db, table) is present:
+            self._checks.pop(table, None)
+            return
+        if table not in self._checks or self._checks[table][0] is not present:
+            self._checks[table] = present, await self._server.find_log_end(db)
+        if reached >= self._checks[table][1]:
+            await self.discard_events(db, table, "its columns or its key differ from what the log says")
+
+    async def apply_ddl(self, db: Mysql, step: Executed, offset: LogOffset) -> Sequence[Reload | Redefinition]:
+        """Take note of DDL at this place of the log, and return what it means for the followed tables."""
+        statement = step.statement
         keys = [*map(self.fold_name, statement.tables)]
         if statement.kind == "drops database":
-            keys = [key for key in self.definitions if key[0] == self._server.fold_name(statement.name)]
+            keys = [
+                key for key in {*self.definitions, *self.followed} if key[0] == self._server.fold_name(statement.name)
+            ]
         for key in keys:
             if key in self.definitions or key in self.followed:
                 await self.refresh_table(db, key)
-            name = self.followed.get(key)
-            if name is None or statement.kind == "keeps rows" or self.skips_event(name, offset):
-                continue
-            if statement.kind == "changes rows":
-                self.request_load(name, f"of the statement {statement.summary}")
-            else:
-                await self.discard_events(db, name, f"of the statement {statement.summary}")
+        results = await self._follow_statement(db, step, keys, offset)
+        if results is None:
+            for name in filter(None, map(self.followed.get, keys)):
+                await self._give_up_form(db, name, statement, offset)
         await self._find_parents(db, refresh=False)
-        for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
-            self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
+        if results is None or any(type(result) is Reload or result.changes_names for result in results):
+            for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
+                self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
+        return results or ()
+
+    async def _follow_statement(
+        self, db: Mysql, step: Executed, keys: Sequence[TableName], offset: LogOffset
+    ) -> list[Reload | Redefinition] | None:
+        """Apply a statement to the form of its table. Returns None if that is not possible."""
+        statement, query = step
+        name = self.followed.get(keys[0], "") if keys else ""
+        is_known = name in self.notes.forms and offset >= (self.notes.first_look or offset)
+        if not is_known or query.error_code or self._is_before_form(name, offset):
+            return None
+        form = unpack_definition(self.notes.forms[name], TableForm)
+        if statement.only_renames:
+            return self._rename_table(name, form, statement.tables[1])
+        if not statement.clauses or len(keys) > 1:
+            return None
+        try:
+            change = apply_clauses(form, statement.clauses, await self._read_rules(db), query.sql_mode)
+        except UnknownSyntax:
+            return None
+        self.notes.forms[name] = pack_definition(change.form)
+        if wide := self.notes.wide.get(name):
+            self.notes.wide[name] = [change.renamed.get(old, old) for old in wide if old not in change.dropped]
+        if change.reason:
+            is_compatible = change.is_compatible and not (change.dropped or change.renamed or change.widened)
+            return [Reload(name, change.reason, is_compatible)]
+        is_same = change.form.matches(form) and not (change.dropped or change.renamed)
+        return [] if is_same else [Redefinition(name, change)]
+
+    def _rename_table(self, name: str, form: TableForm, new: TableName) -> list[Reload | Redefinition] | None:
+        """A table that takes the place of another, or whose place is taken, is loaded instead."""
+        key = self.fold_name(new)
+        new_name = self.followed.get(key, key[1])
+        is_moved = key[0] != self._server.fold_name(self._database)
+        if is_moved or form.may_cascade or new_name in self._states or self._get_present(name):
+            return None
+        notes = self.notes
+        if name in notes.reloads or name in notes.skips:
+            return None
+        notes.forms[new_name] = notes.forms[name]
+        notes.skips.pop(new_name, None)
+        notes.adopted.pop(new_name, None)
+        notes.wide[new_name] = notes.wide.get(name, [])
+        notes.partial += [new_name] * (name in notes.partial)
+        self._new_names.add(new_name)
+        return [Redefinition(name, FormChange(form), new_name)]
+
+    async def _give_up_form(self, db: Mysql, name: str, statement: Statement, offset: LogOffset) -> None:
+        """Request a load for a statement that was not followed, unless it is harmless or a load takes its place."""
+        reason = f"of the statement {statement.summary}"
+        if self._is_before_form(name, offset):
+            return
+        if statement.kind in ("changes table", "drops database") or any(map(is_column_clause, statement.clauses)):
+            await self.discard_events(db, name, reason)
+        elif statement.kind == "changes rows":
+            self.request_load(name, reason)
+
+    def _is_before_form(self, table: str, offset: LogOffset) -> bool:
+        """Check whether the form of a table was read from the catalogue after the statement at this place."""
+        return table in self.notes.adopted and offset < self.notes.adopted[table]
+
+    async def _read_rules(self, db: Mysql) -> ServerRules:
+        if self._rules is None:
+            defaults = {charset: collation for charset, _, collation, *_ in await db.fetch_rows("SHOW CHARACTER SET")}
+            self._rules = ServerRules(self._server.is_mariadb, defaults)
+        return self._rules
+
+    # ---- loads
 
     def skips_event(self, table: str, offset: LogOffset) -> bool:
         """Check whether a load takes the place of a table's changes in the transaction that begins here."""
@@ -258,7 +432,11 @@ class LogCatalog:
     def forget_offsets(self) -> None:
         """Load the tables again whose `skips` are places in the log of another server."""
         self.notes.reloads |= dict.fromkeys(self.notes.skips, ("the server has failed over during its load", False))
+        for name in {*self.notes.skips, *self.notes.adopted}:
+            self.notes.forms.pop(name, None)
         self.notes.skips = {}
+        self.notes.adopted = {}
+        self.notes.first_look = None
 
     def is_waiting(self, table: str) -> bool:
         """Check whether a load of the table has yet to read its first page."""
@@ -276,8 +454,16 @@ class LogCatalog:
         await self._skip_events(db, table)
 
     async def _skip_events(self, db: Mysql, table: str) -> None:
-        end = await self._server.find_log_end(db)
+        """Give a table the form that it has at the end of the log, and skip its events up to there."""
+        while True:
+            present = self._get_present(table)
+            end = await self._server.find_log_end(db)
+            await self.refresh_table(db, self.fold_name((self._database, table)))
+            if self._get_present(table) == present:
+                break
+        self._adopt_form(table)
         self.notes.skips[table] = end, end
+        self.notes.adopted[table] = end
 
     # ---- foreign keys
 

@@ -20,18 +20,19 @@ from collect_node.plugin.changes import (
     CHANGE,
     PREVIOUS_KEY,
     UNCHANGED,
+    Alteration,
     ChangeContext,
     ChangePosition,
     ChangePreview,
     TableState,
 )
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import CatalogChange, Change, Commit, Event, Reload, TableInfo, TablePage, Truncate
+from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, Reload, TableInfo, TablePage, Truncate
 from plugins.mysql import server as mysql_server
 from plugins.mysql.binlog_events import Rows, TableMap
 from plugins.mysql.binlog_rows import TableMismatch, read_layout
 from plugins.mysql.binlog_stream import BinlogStream
-from plugins.mysql.catalog import LogCatalog, TableDefinition, read_definition
+from plugins.mysql.catalog import LogCatalog, Redefinition, TableDefinition, read_definition
 from plugins.mysql.dialect import DIALECT, Mysql
 from plugins.mysql.position import BinlogPosition, LogOffset
 from plugins.mysql.rows import ChangeDecoder, RowPair
@@ -212,20 +213,36 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         unknown: dict[str, list[Record]] = {}
         size = 0 if self._steps else await self._receive_events(timeout)
         steps = self._steps
-        while steps and len(events) < EVENTS_PER_READ:
+        is_altered = False
+        while steps and (is_altered or len(events) < EVENTS_PER_READ):
             if (step := next(steps[0], None)) is None:
                 steps.popleft()
             elif type(step) is Commit:
                 events.append(step)
+                if is_altered:
+                    break
             elif type(step) is Rows:
                 events += await self._read_rows(step, unknown)
             elif type(step) is Executed:
+                events += await self._fill_unknown_values(unknown)
                 events += await self._read_statement(step)
+                is_altered = bool(events) and type(events[-1]) is Alter
             elif type(step) is Gap:
                 events += self._request_loads(step.tables, step.reason)
+        return events + await self._fill_unknown_values(unknown), size
+
+    async def _fill_unknown_values(self, unknown: dict[str, list[Record]]) -> list[Event]:
+        events = list[Event]()
         for table, records in unknown.items():
             events += await self._fill_records(table, records) if records else ()
-        return events, size
+        unknown.clear()
+        return events
+
+    async def _describe_logged(self, table: str) -> TableDefinition | None:
+        if (logged := self._catalog.get_logged(table)) is not None:
+            return logged
+        async with self.borrow_connection() as db:
+            return await self._catalog.describe_logged(db, table)
 
     def _wants_rows(self, event: Rows) -> bool:
         key = self._catalog.fold_name((event.table.database, event.table.table))
@@ -236,9 +253,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         events = list[Event]()
         key = catalog.fold_name((event.table.database, event.table.table))
         name = catalog.followed.get(key)
-        definition = catalog.definitions.get(key)
+        definition = catalog.definitions.get(key) if name is None else await self._describe_logged(name)
         rows = None
-        if name is not None and definition is None:
+        if name is not None and definition is None and key not in catalog.definitions:
             events = [Reload(name, "it was dropped or renamed")]
         elif name is not None and catalog.skips_event(name, self._reader.position.offset):
             definition = None
@@ -313,9 +330,10 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         try:
             rows = await self.fetch_rows(table, records)
         except (Permanent, KeyError):  # it was dropped or changed since
+            rows = ()
+        if not rows or (definition := await self._describe_unchanged(table)) is None:
             return self._request_loads({(self._database, table)}, "values that the log omits could not be read")
-        definition = self._catalog.definitions.get(self._catalog.fold_name((self._database, table)))
-        generated = definition.generated if definition else set()
+        generated = definition.generated
         for record, row in zip(records, rows, strict=True):
             if row is not None:
                 record.pop(PREVIOUS_KEY, None)
@@ -327,6 +345,40 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                     record[UNCHANGED] = rest
         return ()
 
+    async def _describe_unchanged(self, table: str) -> TableDefinition | None:
+        """Describe a table as it is in the log. Returns None if it has more than gained last columns since."""
+        key = self._catalog.fold_name((self._database, table))
+        async with self.borrow_connection() as db:
+            await self._catalog.refresh_table(db, key)
+            logged = await self._catalog.describe_logged(db, table)
+        if logged is None or key not in self._catalog.definitions:
+            return None
+        old, new = (
+            [(own.name, own.storage) for own in known.columns] for known in (logged, self._catalog.definitions[key])
+        )
+        return logged if new[: len(old)] == old else None
+
+    async def _build_alter(self, redefinition: Redefinition) -> Alter:
+        name, change, new_name = redefinition
+        definition = await self._describe_logged(name)
+        assert definition is not None
+        described = await self._describe_values(self._catalog.fold_name((self._database, name)), definition)
+        converters = {column.name: column.to_json for column in described.columns.values()}
+        alteration = Alteration(
+            schema=described.schema,
+            dropped=tuple(change.dropped),
+            renamed=change.renamed,
+            widened=tuple(change.widened),
+            filled={
+                column: convert(value) if (convert := converters[column]) else value
+                for column, value in change.filled.items()
+            },
+            new_name=new_name,
+        )
+        if new_name:
+            del self._catalog.notes.forms[name]
+        return Alter(name, alteration)
+
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
         (statement, query) = step
         catalog = self._catalog
@@ -337,8 +389,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             return [CatalogChange()] if name is None or catalog.skips_event(name, offset) else [Truncate(name)]
         async with self.borrow_connection() as db:
             if statement.kind != "unknown":
-                await catalog.apply_ddl(db, statement, offset)
-                return [CatalogChange()]
+                results = await catalog.apply_ddl(db, step, offset)
+                events = [own if isinstance(own, Reload) else await self._build_alter(own) for own in results]
+                return [CatalogChange(), *events]
             is_ours = self._server.fold_name(query.database) == self._server.fold_name(self._database)
             databases = {self._database, *(database for database, _ in catalog.children)}
             if is_ours or await mysql_server.may_reach(db, query, databases):
@@ -409,8 +462,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def read_schema(self, table: str) -> Schema:
         await super().read_schema(table)  # it checks the names of the columns
-        key = self._catalog.fold_name((self._database, table))
-        return (await self._describe_values(key, self._catalog.definitions[key])).schema
+        if (logged := await self._describe_logged(table)) is None:
+            return Schema()
+        return (await self._describe_values(self._catalog.fold_name((self._database, table)), logged)).schema
 
     async def begin_snapshot(self, db: Mysql, table: str) -> None:
         """MySQL does not tell the position of a snapshot. It lies between the ends of the log before and after."""

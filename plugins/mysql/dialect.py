@@ -15,7 +15,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import msgspec
 
@@ -154,6 +154,11 @@ _TYPE_NAMES = {
     FieldType.GEOMETRY: "geometry",
 }
 _TIMED_NAMES = {FieldType.TIME: "time", FieldType.DATETIME: "datetime", FieldType.TIMESTAMP: "timestamp"}
+_TYPE_CODES = {
+    **{name: code for code, name in (_TYPE_NAMES | _TIMED_NAMES).items()},
+    "decimal": FieldType.NEWDECIMAL,
+    "bit": FieldType.BIT,
+}
 _KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
     **dict.fromkeys((*_BITS, FieldType.YEAR), ("integer", None)),
     FieldType.FLOAT: ("number", shorten_float32),
@@ -639,6 +644,9 @@ class Mysql(ServerDatabase):
             prefix_indexes=[*prefix_indexes.values()],
         )
 
+    async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
+        await self.execute(f"RENAME TABLE {self.quote_table(schema, name)} TO {self.quote_table(schema, new_name)}")
+
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         try:
             [[_, definition, *_]] = await self.fetch_rows(f"SHOW CREATE TABLE {self.quote_table(schema, name)}")
@@ -899,6 +907,19 @@ class Mysql(ServerDatabase):
             to_json=convert,
         )
 
+    def build_column(self, name: str, declared: str, collation: str, *, is_json: bool) -> Column:
+        """Describe a column that may no longer exist, as far as decoding its values needs it."""
+        type_name = mysql_types.find_type_name(declared)
+        code = _TYPE_CODES.get(type_name, FieldType.BLOB)
+        digits, scale, *_ = (*map(int, re.findall(r"\d+", declared)), 0, 0)
+        flags = FieldFlag.UNSIGNED | {"enum": FieldFlag.ENUM, "set": FieldFlag.SET}.get(type_name, 0)
+        is_text = collation not in ("", "binary") or type_name in ("uuid", "inet4", "inet6")
+        field = _ResultField(name, code, digits + (scale > 0), scale, flags, 0 if is_text else BINARY_CHARSET)
+        column = _declare_column(
+            self._describe_column(field), f"{declared} COLLATE {collation}" if collation else declared
+        )
+        return _declare_column(column, "json", kind="json", to_json=from_json) if is_json else column
+
     async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
         """List the JSON columns of MariaDB, which stores them as text with a check."""
         if not self._mariadb:
@@ -982,6 +1003,17 @@ def _format_utc_time(text: str) -> str:
         return text[:-1]
     has_offset = "+" in text or text.rfind("-") > DATE_LENGTH
     return str(ordering.to_canonical(text))[:-1] if has_offset and ordering.to_sort_key(text) else text
+
+
+class _ResultField(NamedTuple):
+    """What the driver tells about a column of a result."""
+
+    name: str
+    type_code: int
+    length: int
+    scale: int
+    flags: int
+    charsetnr: int
 
 
 def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:

@@ -19,8 +19,8 @@ RowPair = tuple[Record | None, Record | None]
 class ChangeDecoder:
     """Decodes the changes that have one `TableMap`. Raises TableMismatch where the log does not fit the table.
 
-    `definition`, `described` and `schema` are those that the table has now. The map may lack the last columns, if they
-    were added later.
+    `definition`, `described` and `schema` are those that the table has at this place of the log. The map may lack the
+    last columns of a table that is not followed, because only its present definition is known.
     """
 
     def __init__(self, logged: TableMap, definition: TableDefinition, described: Relation, schema: Schema) -> None:

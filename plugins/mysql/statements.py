@@ -54,36 +54,40 @@ _CHANGES_ROWS = re.compile(
 """A foreign key may have cascaded before it was dropped, and the catalogue no longer shows it."""
 _LISTS_PARTITIONS = re.compile(r"(DROP|TRUNCATE|REORGANIZE|ANALYZE|OPTIMIZE|REBUILD|REPAIR) PARTITION$")
 """Such a clause is the last one, and its commas separate the names of partitions."""
+_NAME = r"\S+(?: \. \S+)?"
 _MOVES_COLUMN = re.compile(r" (FIRST|AFTER|PRIMARY)\b")
 
 
 class Statement(NamedTuple):
     """`tables`: those that DDL changes. `name`: that of a savepoint or a dropped database, or the id of XA.
 
-    `summary`: its first words, which contain no values.
+    `summary`: its first words, which contain no values. `clauses`: the tokens of each clause of an ALTER TABLE.
+    `only_renames`: it gives the first of two `tables` the name of the second.
     """
 
     kind: Kind
     tables: Sequence[TableName] = ()
     name: str = ""
     summary: str = ""
+    clauses: Sequence[Sequence[str]] = ()
+    only_renames: bool = False
 
 
 def parse_statement(text: str, database: str) -> Statement:
     """Classify a statement. `database`: the default database of its session."""
     tokens = _split_tokens(text)
-    if _join_words(tokens[:2]) == "SET STATEMENT":
+    if join_words(tokens[:2]) == "SET STATEMENT":
         tokens = [*itertools.dropwhile(lambda token: token.upper() != "FOR", tokens)][1:] or tokens
-    words = _join_words(tokens)
+    words = join_words(tokens)
     for start, kind in _CONTROL.items():
         if f"{words} ".startswith(f"{start} "):
-            name = "".join(tokens[2:]) if kind.startswith("xa") else _unquote_name(tokens[-1])
+            name = "".join(tokens[2:]) if kind.startswith("xa") else unquote_name(tokens[-1])
             return Statement(kind, name=name.lower())
     if _IRRELEVANT.match(words):
         return Statement("irrelevant")
     summary = re.sub(r"(\S*( TABLE\b| DATABASE\b)?).*", r"\1", words, count=1)
     if name_index := _count_words(r"(DROP|CREATE OR REPLACE) (DATABASE|SCHEMA)( IF EXISTS)?", words):
-        return Statement("drops database", name=_unquote_name(tokens[name_index]), summary=summary)
+        return Statement("drops database", name=unquote_name(tokens[name_index]), summary=summary)
     return _parse_ddl(tokens, words, database)._replace(summary=summary)
 
 
@@ -93,6 +97,9 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
 
     if name_index := _count_words(r"TRUNCATE( TABLE)?", words):
         return Statement("truncate", read_table(name_index))
+    if match := re.fullmatch(rf"(RENAME TABLES?|ALTER TABLE) {_NAME} (TO|RENAME( TO| AS)?) (?P<new>{_NAME})", words):
+        new_index = words.count(" ", 0, match.start("new"))
+        return Statement("changes table", read_table(2) + read_table(new_index), only_renames=True)
     if name_index := _count_words(r"(DROP|RENAME|REPAIR( LOCAL| NO_WRITE_TO_BINLOG)?) TABLES?( IF EXISTS)?", words):
         return Statement("changes table", [*_read_tables(tokens[name_index:], database)])
     if name_index := _count_words(
@@ -107,16 +114,21 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
         tables = read_table(name_index)
         for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
             tables += read_table(words.count(" ", 0, other.end()))
-        kinds = {*map(_classify_alteration, _split_clauses(rest))}
+        clauses = [*split_lists(rest)]
+        kinds = {classify_alteration(join_words(clause)) for clause in clauses}
         if any(token.upper() == "IGNORE" for token in tokens[:name_index]):  # it deletes duplicates
             kinds.add("changes rows")
+            clauses.append(["IGNORE"])
         order: Sequence[Kind] = ("changes table", "changes rows", "keeps rows")
-        return Statement(next(kind for kind in order if kind in kinds), tables)
+        return Statement(next(kind for kind in order if kind in kinds), tables, clauses=clauses)
     return Statement("unknown")
 
 
-def _classify_alteration(clause: str) -> Kind:
-    """Without ranges, REORGANIZE PARTITION silently discards the rows that fit into no new partition."""
+def classify_alteration(clause: str) -> Kind:
+    """Classify a clause of ALTER TABLE, as `join_words` writes it.
+
+    Without ranges, REORGANIZE PARTITION silently discards the rows that fit into no new partition.
+    """
     if _CHANGES_ROWS.match(clause) or (clause.startswith("REORGANIZE PARTITION") and not _KEEPS_ROWS.match(clause)):
         return "changes rows"
     if _KEEPS_ROWS.match(clause) and not re.search(r" ENGINE (?!(= )?INNODB\b)", clause):
@@ -135,7 +147,7 @@ def _split_tokens(text: str) -> list[str]:
     return [token for token in _TOKEN.findall(text) if token and token != ";"]
 
 
-def _join_words(tokens: Sequence[str]) -> str:
+def join_words(tokens: Sequence[str]) -> str:
     """Return one word for each token: keywords in upper case, and a question mark for anything in quotes."""
     return " ".join("?" if token[0] in "`\"'" else token.upper() for token in tokens)
 
@@ -146,14 +158,15 @@ def _count_words(pattern: str, words: str) -> int:
     return match[0].count(" ") + 1 if match else 0
 
 
-def _split_clauses(tokens: Sequence[str]) -> Iterator[str]:
+def split_lists(tokens: Sequence[str]) -> Iterator[Sequence[str]]:
+    """Split tokens at the commas outside of parentheses."""
     depth = start = 0
     for index, token in enumerate(tokens):
         depth += (token == "(") - (token == ")")
-        if token == "," and not depth and not _LISTS_PARTITIONS.match(_join_words(tokens[start : start + 2])):
-            yield _join_words(tokens[start:index])
+        if token == "," and not depth and not _LISTS_PARTITIONS.match(join_words(tokens[start : start + 2])):
+            yield tokens[start:index]
             start = index + 1
-    yield _join_words(tokens[start:])
+    yield tokens[start:]
 
 
 def _read_tables(tokens: Sequence[str], database: str) -> Iterator[TableName]:
@@ -161,10 +174,11 @@ def _read_tables(tokens: Sequence[str], database: str) -> Iterator[TableName]:
     for index, token in enumerate(tokens):
         if token not in ".," and tokens[index + 1 : index + 2] != ["."]:
             is_qualified = index > 1 and tokens[index - 1] == "."
-            yield _unquote_name(tokens[index - 2]) if is_qualified else database, _unquote_name(token)
+            yield unquote_name(tokens[index - 2]) if is_qualified else database, unquote_name(token)
 
 
-def _unquote_name(token: str) -> str:
+def unquote_name(token: str) -> str:
+    """Return the name that a token stands for."""
     return token[1:-1].replace(token[0] * 2, token[0]) if token[0] in '`"' else token
 
 
@@ -180,7 +194,7 @@ class Cascade(NamedTuple):
 def parse_cascades(definition: str, database: str) -> Iterator[Cascade]:
     """Find the cascading foreign keys in the result of SHOW CREATE TABLE."""
     tokens = _split_tokens(definition)
-    words = _join_words(tokens)
+    words = join_words(tokens)
     for match in re.finditer(r" REFERENCES (\S+(?: \. \S+)?) \( ([^)]*) \)([^,)]*)", words):
         table, columns = (
             tokens[words.count(" ", 0, match.start(group)) : words.count(" ", 0, match.end(group)) + 1]
@@ -188,4 +202,4 @@ def parse_cascades(definition: str, database: str) -> Iterator[Cascade]:
         )
         delete, update = (bool(re.search(rf"ON {on} (CASCADE|SET)", match[3])) for on in ("DELETE", "UPDATE"))
         if delete or update:
-            yield Cascade(next(_read_tables(table, database)), [*map(_unquote_name, columns[::2])], delete, update)
+            yield Cascade(next(_read_tables(table, database)), [*map(unquote_name, columns[::2])], delete, update)

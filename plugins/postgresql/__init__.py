@@ -12,6 +12,7 @@
     changes      the source `postgresql-changes`
     slot         keeps the replication slot and the publication
     catalog      notices changes that the log lacks
+    forms        compares the columns that a table has had with those that it has
     replication  receives the log
     pgoutput     decodes it
     visibility   tells which of its transactions a query sees

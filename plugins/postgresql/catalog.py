@@ -2,7 +2,8 @@
 
 The log has no DDL. A table's `version` therefore digests everything that can change its rows without a row event: its
 identity, its columns, a rewrite, its partitions, and the enums and composite types in it. Where a change can be undone
-between two looks, such as DETACH and ATTACH, the version includes the transaction that made it.
+between two looks, such as DETACH and ATTACH, the version includes the transaction that made it. The columns themselves
+are kept in full, so that `forms` can tell what has become of each.
 
 Publishing a table must never make the application's statements fail. The server refuses UPDATE and DELETE on a
 published table or partition without a replica identity, and from version 18 on if that identity has a generated column
@@ -20,6 +21,8 @@ from typing import Any
 import msgspec
 
 from plugins.changes.log import Reload, TableInfo
+from plugins.changes.packing import pack_definition, unpack_definition
+from plugins.postgresql.forms import FormDifference, NumberedColumn, NumberedForm, compare_forms
 from plugins.postgresql.pgoutput import LogColumn
 from plugins.postgresql.types import FIRST_USER_OID
 from plugins.sql.database import PLACEHOLDER, Database
@@ -36,6 +39,7 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     `is_published`: the log has it, or will once the table is in the publication.
     """
 
+    number: int
     name: str
     type: int
     modifier: int
@@ -48,8 +52,9 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
     """A table that holds rows: a partition, or the table itself. `identity`, `key`: see `CatalogTable`.
 
-    `attached_by`: the transactions that attached it and its parents. `filled`: the columns that were added with a
-    default, which the existing rows have got.
+    `attached_by`: the transactions that attached it and its parents. `filled`: each column that was added with a
+    default -> the text of the value that the existing rows have got. `is_born`: it and its parents were created as
+    partitions and never detached, so all its rows have come through the table.
     """
 
     oid: int
@@ -59,7 +64,8 @@ class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
     key: list[str]
     is_logged: bool
     attached_by: str
-    filled: list[str]
+    filled: dict[str, str]
+    is_born: bool
 
 
 class PrimaryKey(msgspec.Struct, frozen=True, array_like=True):
@@ -127,10 +133,23 @@ class CatalogTable(msgspec.Struct, frozen=True):
             omissions.append(f"the rows outside of the publication's row filter {self.row_filter}")
         return f"its copy lacks {', and '.join(omissions)}" if omissions else ""
 
+    @property
+    def form(self) -> NumberedForm:
+        logged = {column.name for column in self.log_columns}
+        columns = [
+            NumberedColumn(own.number, own.name, own.type, own.modifier, own.name in logged) for own in self.columns
+        ]
+        return NumberedForm(columns, len(self.columns) + self.dropped_columns)
+
+    @property
+    def filled(self) -> dict[str, str]:
+        """Each column that was added with a default -> the text of the value in the rows that are older."""
+        return {name: text for partition in self.partitions for name, text in partition.filled.items()}
+
     def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
-        """Check that the key and the columns of an `earlier` description are unchanged."""
-        is_same = (self.key, self.dropped_columns) == (earlier.key, earlier.dropped_columns)
-        return is_same and self.log_columns[: len(earlier.log_columns)] == earlier.log_columns
+        """Check that the key and the columns of an `earlier` description are unchanged, or only wider."""
+        change = compare_forms(earlier.form, self.form)
+        return self.key == earlier.key and not (change.dropped or change.renamed or change.reason)
 
     @property
     def is_safe_to_publish(self) -> bool:
@@ -259,21 +278,17 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     The publication may have omitted changes for a while, so a change of its options causes a load.
     """
     parts = table.partitions if table.kind == "p" else []
-    lists: list[list[Any]] = [
-        [
-            table.dropped_columns,
-            *((column.name, column.type, column.modifier, column.is_published) for column in table.columns),
-        ],
-        [(part.oid, part.file, part.attached_by) for part in parts],
-        table.type_parts,
-    ]
+    lists: list[list[Any]] = [[(part.oid, part.file, part.attached_by) for part in parts], table.type_parts]
+    numbers = {column.name: column.number for column in table.columns}
+    key = [numbers[name] for name in table.key]
     rewrite = [
         _hash_value([partition.file for partition in table.partitions]),
         _hash_value([column.changed_by for column in table.columns]),
     ]
     version = [
-        _hash_value([table.oid, table.membership, table.published_through, table.key, table.publication_changed_by]),
+        _hash_value([table.oid, table.membership, table.published_through, key, table.publication_changed_by]),
         *rewrite,
+        pack_definition(table.form),
         *([len(items), _hash_value(items)] for items in lists),
         table.toast,
         [table.oid, table.key],
@@ -296,31 +311,58 @@ def parse_identity(version: list[Any]) -> tuple[int, list[str]]:
     return version[-1][0], version[-1][1]
 
 
+def parse_form(version: list[Any]) -> NumberedForm:
+    """Return the columns that a table had in this version."""
+    return unpack_definition(version[3], NumberedForm)
+
+
 async def _find_reload(
     db: Database, table: CatalogTable, known: list[Any], version: list[Any], lists: list[list[Any]]
 ) -> Reload | None:
     """Tell whether the table has changed in a way that the log does not show. Appending to a list is harmless."""
-    columns, partitions, types = (
-        _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[3:6], strict=True)
-    )
+    partitions, types = (_hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[4:6], strict=True))
+    change = compare_forms(parse_form(known), table.form)
     if known[0] != version[0]:
         return Reload(table.name, "it was replaced, got another key, or was published anew")
-    if not (columns and types):
-        return Reload(table.name, "a column was renamed, dropped or changed" if types else "a type has changed")
-    if known[1] != version[1] and known[2] != version[2]:
-        return Reload(table.name, "it was rewritten by ALTER TABLE", compatible=True)
+    if change.reason or not types:
+        return Reload(table.name, change.reason or "a type has changed")
+    if reason := await _explain_unseen_rows(db, table, known, version, change, has_partitions=partitions):
+        return Reload(table.name, reason, compatible=not (change.dropped or change.renamed or change.widened))
+    return None
+
+
+async def _explain_unseen_rows(
+    db: Database,
+    table: CatalogTable,
+    known: list[Any],
+    version: list[Any],
+    change: FormDifference,
+    *,
+    has_partitions: bool,
+) -> str:
+    """Say how rows may have changed without an event. `has_partitions`: it still has those that were `known`."""
+    is_partitioned = table.kind == "p"
+    count = known[4][0] if is_partitioned else 1
+    if known[1] != version[1] and known[2] != version[2] and not (is_partitioned and has_partitions):
+        return "it was rewritten, as by a change of type or a volatile default, so values may have changed"
     if table.kind == "r" and not table.membership and known[1] != version[1] and not 0 < table.toast == known[-2]:
         # Only a table that the publication lists cannot be made unlogged. That rewrites it with a new table of large
         # values, whereas TRUNCATE and VACUUM FULL keep that table.
-        return Reload(table.name, "it was rewritten, so it may have been unlogged for a while", compatible=True)
-    filled = {name for partition in table.partitions for name in partition.filled}
-    if any(column.is_published and column.name in filled for column in table.columns[known[3][0] - 1 :]):
-        return Reload(table.name, "a column was added with a default", compatible=True)
-    added = {oid: file for oid, file, _ in lists[1][known[4][0] :]}
-    was_emptied = any(oid != file for oid, file in added.items())
-    if not partitions or was_emptied or (added and await db.fetch_rows(_FILLED_PARTITIONS, [*added])):
-        return Reload(table.name, "its partitions have changed", compatible=True)
-    return None
+        return "it was rewritten, so it may have been unlogged for a while"
+    added = table.partitions[count:]
+    attached = [part.oid for part in added if not part.is_born]
+    was_emptied = any(part.oid != part.file for part in added)
+    if not has_partitions or was_emptied or (attached and await db.fetch_rows(_FILLED_PARTITIONS, attached)):
+        return "its partitions have changed"
+    filled = table.filled
+    if any(part.filled.get(name) != filled.get(name) for part in table.partitions[:count] for name in change.added):
+        return "a column was added with another default in each partition"
+    return ""
+
+
+async def read_columns(db: Database, oid: int) -> list[tuple[int, str, int, int]]:
+    """Return the number, the name, the type and the modifier of each column that a table has now."""
+    return [(number, name, type_id, modifier) for number, name, type_id, modifier in await db.fetch_rows(_COLUMNS, oid)]
 
 
 def _hash_value(value: Any) -> int:
@@ -361,6 +403,11 @@ _LOGS_GENERATED = f"current_setting('server_version_num')::int >= {GENERATED_VER
 _IS_PUBLISHED = f"""((attgenerated = '' OR attgenerated = 's' AND {_LOGS_GENERATED}) AND coalesce(
   published.names ? attname::text, attgenerated = '' OR NOT EXISTS (SELECT FROM publication WHERE generated = 'n')))"""
 """Whether the log has a column. If the publication does not exist yet, the answer is for one that we would create."""
+_IS_BORN = """EXISTS (
+  SELECT FROM pg_attribute AS own JOIN pg_attribute AS system USING (attrelid)
+  WHERE attrelid = inhrelid AND system.attnum = -1 AND own.attnum > 0 AND own.attinhcount > 0
+    AND own.xmin = system.xmin AND own.cmin = system.cmin)"""
+"""ATTACH and DETACH rewrite the entry of each column. So one that is as old as the table shows that it had neither."""
 _TABLES = f"""
 WITH wanted(label, space, title) AS (
   SELECT * FROM unnest({PLACEHOLDER}::text[], {PLACEHOLDER}::name[], {PLACEHOLDER}::name[])),
@@ -389,19 +436,21 @@ SELECT json_build_object(
     SELECT DISTINCT attname FROM tree JOIN pg_partitioned_table ON partrelid = id CROSS JOIN unnest(partattrs) AS number
     LEFT JOIN pg_attribute ON attrelid = id AND attnum = number ORDER BY 1),
   'checks_generated', {_LOGS_GENERATED},
-  'columns', ARRAY(SELECT json_build_array(attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
+  'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
                                            xmin::text, {_IS_PUBLISHED})
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(
-    WITH RECURSIVE tree(id, attached_by) AS (
-      SELECT t.oid, '' UNION ALL
-      SELECT inhrelid, attached_by || ' ' || pg_inherits.xmin FROM tree JOIN pg_inherits ON inhparent = id
-      WHERE t.relkind = 'p')
+    WITH RECURSIVE tree(id, attached_by, is_born) AS (
+      SELECT t.oid, '', true UNION ALL
+      SELECT inhrelid, attached_by || ' ' || pg_inherits.xmin, is_born AND {_IS_BORN}
+      FROM tree JOIN pg_inherits ON inhparent = id WHERE t.relkind = 'p')
     SELECT (SELECT json_build_array(
       p.oid::int8, p.relfilenode::int8, p.oid::regclass::text, {_IDENTITY.format("p")}, {_KEY.format("p")},
       p.relpersistence = 'p' AND p.relkind = 'r', attached_by,
-      ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = id AND atthasmissing)) FROM pg_class AS p WHERE oid = id)
+      (SELECT coalesce(json_object_agg(attname, array_to_string(attmissingval, '')), '{{}}')
+       FROM pg_attribute WHERE attrelid = id AND atthasmissing AND NOT attisdropped), is_born)
+      FROM pg_class AS p WHERE oid = id)
     FROM tree WHERE (SELECT relkind <> 'p' FROM pg_class WHERE oid = id) ORDER BY id),
   'type_parts', ARRAY(
     WITH RECURSIVE used(id) AS (
@@ -432,3 +481,6 @@ LEFT JOIN pg_publication_rel AS member ON prrelid = t.oid AND prpubid = (SELECT 
 LEFT JOIN published ON (schemaname, tablename) = (nspname, relname)
 WHERE relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY nspname, relname"""
 _FILLED_PARTITIONS = f"SELECT 1 FROM unnest({PLACEHOLDER}::oid[]) AS id WHERE pg_relation_size(id) > 0 LIMIT 1"
+_COLUMNS = f"""
+SELECT attnum, attname::text, atttypid::int8, atttypmod FROM pg_attribute
+WHERE attrelid = {PLACEHOLDER}::int8::oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""

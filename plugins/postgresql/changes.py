@@ -14,6 +14,8 @@ A position's `origin` has these entries:
     commit                            the position and the time of the last commit that was read
     begun                             the position of the commit of the last transaction that was begun
     fetched                           table -> the end of the log when values were last read from the table
+    earlier                           table id -> a position, and the oldest form that its changes before it may have
+    partitions                        the ids of tables and of their new partitions, until the catalogue has shown them
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -37,15 +39,17 @@ from collect_node.plugin import (
     Retryable,
     Schema,
 )
-from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
+from collect_node.plugin.changes import Alteration, ChangeContext, ChangePosition, ChangePreview, SlotSize, TableState
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.changes.log import Alter, CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.definitions import describe_omitted_tables
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
 from plugins.postgresql.dialect import DIALECT, Postgresql
-from plugins.postgresql.pgoutput import START, LogRelation, RowDecoder
+from plugins.postgresql.forms import NumberedForm, compare_forms, find_present_names, holds_values
+from plugins.postgresql.pgoutput import START, EarlierRowDecoder, LogRelation, RowDecoder
 from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_lsn
 from plugins.postgresql.slot import ReplicationSlot
 from plugins.postgresql.standby import (
@@ -65,7 +69,7 @@ from plugins.postgresql.visibility import (
 )
 from plugins.row_security import HIDDEN_ROWS
 from plugins.sql.connection import connect_database
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.database import PLACEHOLDER, Column, Database
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
@@ -78,6 +82,7 @@ SLOT_NOTICE_SECONDS = 20.0
 """How long a standby may take to create a slot before the user is told. A busy primary lets it finish within 15 s."""
 MAX_PAGE_HEADER = 40
 """Bytes by which the place of the next record of the log may be ahead of the end of the last."""
+_UNMATCHED = "some of its changes have another name, other columns or another key than it has now"
 _REDEFINED = "its name, its columns or its key have changed"
 
 
@@ -127,6 +132,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
         self._described: list[int] = []
         """The tables that the last messages have described. Before a change of a partition, its root precedes it."""
+        self._changes = ChangeContext()
+        self._states: Mapping[str, TableState] = {}
+        self._extended: set[int] = set()
+        """The tables whose new columns were passed on since the last look at the catalogue."""
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
         self._loaded: dict[str, LoadSnapshot] = {}
@@ -265,6 +274,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             self._replayed = last if last[0] < start else []
         self._lsn = position.log
         self._origin = position.origin
+        self._states = position.tables
+        self._changes = context.changes
         publication = log.quote_name(slot.publication).replace("'", "''")
         options = f"proto_version '1', publication_names '{publication}'"
         await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {format_lsn(start)} ({options})")
@@ -348,7 +359,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 f"primary up to {format_lsn(reached)}. The copy may be the only place that has its last transactions"
             )
         ahead = {name for name, lsn in origin.get("fetched", {}).items() if lsn > fork}
-        for name in ahead | {name for name, state in position.tables.items() if state.load}:
+        altered = {int(oid) for oid, (lsn, _) in origin.get("earlier", {}).items() if lsn > fork}
+        for name, state in position.tables.items():
+            if state.version and postgresql_catalog.parse_identity(state.version)[0] in altered:
+                self._reloads[name] = Reload(name, "the server has failed over just after its definition was read")
+        for name in (ahead | {name for name, state in position.tables.items() if state.load}) - self._reloads.keys():
             self._reloads[name] = Reload(name, "the server has failed over while its rows were read", compatible=True)
         return ""
 
@@ -428,29 +443,34 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 events.append(Commit(self._lsn, self._commit_time))
             case pgoutput.RELATION:
                 oid = int.from_bytes(data[START + 1 : START + 5])
-                if self._log_relations.get(oid) != (described := self._parse_relation(data)):
-                    self._log_relations[oid] = described
-                    self._decoders.pop(oid, None)
                 self._described.append(oid)
+                self._log_relations[oid] = self._parse_relation(data)
+                self._decoders.pop(oid, None)  # the same names may stand for other columns now
             case pgoutput.TRUNCATE:
                 names = filter(None, map(self._find_table_name, pgoutput.parse_truncate(data)))
                 events += [Truncate(name) for name in names if not self._is_loaded(name)]
             case kind if kind not in pgoutput.IRRELEVANT:
                 raise Permanent(f"the log has a message of the unknown type {chr(kind)!r}", code="server")
 
-    def _check_partition(self, root: int) -> list[Reload]:
-        """Request loads if the next change of `root` belongs to a table that is not known as its partition.
+    def _check_partition(self, root: int) -> list[Event]:
+        """Take note if the next change of `root` belongs to a table that is not known as its partition.
 
         That table may have been attached and detached between two looks. Meanwhile, the root has got its changes.
         """
         oid = self._described[-1]
         self._described = []
-        reloads = []
+        events = list[Event]()
         if oid != root and (parent := self._tables.get(root)) and all(part.oid != oid for part in parent.partitions):
-            reloads.append(Reload(parent.name, "its partitions have changed", compatible=True))
+            events.append(self._note_partition(parent, oid))
         if oid != root and (table := self._tables.get(oid)):
-            reloads.append(Reload(table.name, "it was a partition of another table for a while", compatible=True))
-        return reloads
+            events.append(Reload(table.name, "it was a partition of another table for a while", compatible=True))
+        return events
+
+    def _note_partition(self, parent: CatalogTable, oid: int) -> CatalogChange:
+        """Have the next look at the catalogue check that a partition with changes is there. It may be gone again."""
+        if [parent.oid, oid] not in (unseen := self._origin.setdefault("partitions", [])):
+            unseen.append([parent.oid, oid])
+        return CatalogChange()
 
     def _parse_relation(self, data: bytes) -> LogRelation:
         if self.options.schema == ALL_SCHEMAS:
@@ -480,6 +500,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             self._decoders[oid] = None
             return None
         logged = self._log_relations[oid]
+        if self._is_altered_in_place(oid, name) and (decoder := await self._create_present_decoder(oid)):
+            self._decoders[oid] = decoder
+            return decoder
         dimensions = dict[str, int]()
         async with self.borrow_connection() as db:
             if (key := self._dropped.get((oid, name))) is not None:
@@ -490,12 +513,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                     await self._note_new_columns(db, oid)
                 table = self._tables[oid]
                 key = table.key
-                fits = _is_earlier_form(logged, table)
+                fits = _is_earlier_form(logged, table) and not self._is_altered_in_place(oid, name)
                 dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
             begin = max((index + 1 for index, event in enumerate(events) if type(event) is Commit), default=0)
-            events.insert(begin, Reload(name, _REDEFINED))
+            events.insert(begin, Reload(name, _UNMATCHED))
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
         key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
@@ -504,12 +527,61 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
 
+    def _may_alter(self, table: str) -> bool:
+        """Check whether the copy of a table is up to date, and follows its definition without a load."""
+        state = self._states.get(table)
+        return state is not None and state.live and not state.load and self._changes.may_alter(table)
+
+    def _is_altered_in_place(self, oid: int, name: str) -> bool:
+        return (oid, name) not in self._dropped and self._may_alter(name)
+
+    async def _create_present_decoder(self, oid: int) -> RowDecoder | None:
+        """Return a decoder that gives the changes the columns of the last look at the catalogue, which the copy has.
+
+        Returns None if the columns of the log cannot be matched with these. Raises PositionMoved if the table has
+        changed again. The copy is altered between two commits, so the task goes back to the last one and looks again.
+        """
+        logged = self._log_relations[oid]
+        table = self._tables[oid]
+        if logged.columns != table.log_columns:
+            await self.wait_until_visible()
+        async with self.borrow_connection() as db:
+            known = [(column.number, column.name, column.type, column.modifier) for column in table.columns]
+            if await postgresql_catalog.read_columns(db, oid) != known:
+                if self.options.temporary_slot:  # it would not survive
+                    return None
+                raise PositionMoved(None)
+            columns = await _describe_columns(db, table)
+        earlier = self._origin.get("earlier", {}).get(str(oid))
+        base = unpack_definition(earlier[1], NumberedForm) if earlier else table.form
+        if (names := find_present_names(logged.columns, base, table.form)) is None:
+            return None
+        identity = {name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.identity}
+        has_old_rows = len(logged.identity) == len(names)
+        if not (identity >= {*table.key} if has_old_rows else identity == {*table.key}):
+            return None
+        decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
+        decoder = RowDecoder(table.name, _build_schema(table, columns), decoders, has_old_rows=has_old_rows)
+        if [*names] == [column.name for column in columns]:
+            return decoder
+        lacking = [column for column in columns if column.name not in names]
+        return EarlierRowDecoder(
+            decoder, names, {column.name: self._decode_default(table, column) for column in lacking}
+        )
+
+    def _decode_default(self, table: CatalogTable, column: Column) -> Any:
+        """Return the value of a column in the rows that are older than it."""
+        text = table.filled.get(column.name)
+        decode = choose_output_decoder(column, self.context.count_changed_values)
+        return decode(text) if decode and text is not None else text
+
     async def _note_new_columns(self, db: Database, oid: int) -> None:
         """Accept the columns that were added to a table since the last look, if nothing else has changed."""
         table = self._tables[oid]
         for current in await self._read_tables(db, [table.name]):
             if current.oid == oid and current.has_only_gained_columns(table):
-                self._tables[oid] = replace(table, columns=current.columns)
+                self._tables[oid] = replace(table, columns=current.columns, dropped_columns=current.dropped_columns)
+                self._extended.add(oid)
 
     async def find_log_end(self) -> int:
         """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
@@ -554,26 +626,35 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             problems = await self._slot.update_publication(db, tables)
             if any(table.membership is None and not table.find_problem() for table in tables):
                 tables = await self._read_tables(db, names)
-            describe = postgresql_catalog.describe_table
-            infos = {table.name: await describe(db, table, known.get(table.name)) for table in tables}
+            old_names = self._find_old_names(tables, known)
+            infos = {}
+            for table in tables:
+                old_name = old_names.get(table.oid, table.name)
+                info = await postgresql_catalog.describe_table(db, table, known.get(old_name))
+                infos[table.name] = await self._add_alteration(db, table, info, old_name, known.get(old_name))
             await self._report_held_log(db)
         fetched = self._origin.pop("fetched", {})
         if fetched := {name: lsn for name, lsn in fetched.items() if lsn > self._lsn}:
             self._origin["fetched"] = fetched
         before = self._tables
         self._tables = {table.oid: table for table in tables}
-        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
+        followed = {*infos, *(info.alter.table for info in infos.values() if info.alter)}
+        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - followed}
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
         self._decoders = {
             oid: decoder for oid, decoder in self._decoders.items() if before.get(oid) == self._tables.get(oid)
         }
         for table in tables:
-            if (reload := self._reloads.pop(table.name, None)) and not infos[table.name].reload:
-                infos[table.name] = infos[table.name]._replace(reload=reload)
-            if table.name in known and not table.has_only_gained_columns(before.get(table.oid, table)):
-                infos[table.name] = infos[table.name]._replace(reload=Reload(table.name, _REDEFINED))
+            requested = self._reloads.pop(table.name, None)
+            if reload := self._find_brief_change(table, before.get(table.oid, table)) or requested:
+                infos[table.name] = infos[table.name]._replace(reload=infos[table.name].reload or reload)
             if table.membership is None and not infos[table.name].problem:
                 infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
+        self._extended = set()
+        self._origin.pop("partitions", None)
+        earlier = self._origin.pop("earlier", {})
+        if earlier := {oid: entry for oid, entry in earlier.items() if entry[0] > self._lsn}:
+            self._origin["earlier"] = earlier
         return infos
 
     async def _report_held_log(self, db: Database) -> None:
@@ -581,6 +662,49 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if reason and reason != self._held_log:
             await self.context.alert(f"{db.label}: {reason}")
         self._held_log = reason
+
+    def _find_brief_change(self, table: CatalogTable, before: CatalogTable) -> Reload | None:
+        """Request a load if the log has had columns or partitions since the last look that the table lacks again."""
+        if table.oid in self._extended and not table.has_only_gained_columns(before):
+            return Reload(table.name, _REDEFINED)
+        unseen = {oid for parent, oid in self._origin.get("partitions", ()) if parent == table.oid}
+        if unseen - {partition.oid for partition in table.partitions}:
+            return Reload(table.name, "its partitions have changed", compatible=True)
+        return None
+
+    def _find_old_names(self, tables: Sequence[CatalogTable], known: Mapping[str, Any]) -> dict[int, str]:
+        """Map the id of each renamed table whose copy may follow it to its old name, which must be free."""
+        gone = known.keys() - {table.name for table in tables}
+        names = {postgresql_catalog.parse_identity(known[name])[0]: name for name in gone if self._may_alter(name)}
+        return {
+            table.oid: names[table.oid]
+            for table in tables
+            if table.oid in names and table.name not in known and self._changes.may_rename(names[table.oid], table.name)
+        }
+
+    async def _add_alteration(
+        self, db: Database, table: CatalogTable, info: TableInfo, old_name: str, known: Any
+    ) -> TableInfo:
+        """Say how the columns and the name have changed since the `known` version, unless that needs a load."""
+        if known is None or info.reload or info.problem or (known == info.version and old_name == table.name):
+            return info
+        if (base := postgresql_catalog.parse_form(known)) == table.form and old_name == table.name:
+            return info
+        change = compare_forms(base, table.form)
+        columns = await _describe_columns(db, table)
+        filled = [column for column in columns if column.name in change.added and column.name in table.filled]
+        alteration = Alteration(
+            schema=_build_schema(table, columns),
+            dropped=change.dropped,
+            renamed=change.renamed,
+            widened=change.widened,
+            filled={column.name: self._decode_default(table, column) for column in filled},
+            new_name="" if old_name == table.name else table.name,
+        )
+        earlier = self._origin.setdefault("earlier", {})
+        _, packed = earlier.get(str(table.oid), (0, pack_definition(base)))
+        earlier[str(table.oid)] = [await self.find_log_end(), packed]
+        return info._replace(alter=Alter(old_name, alteration))
 
     async def describe_relation(self, db: Database, table: str) -> Relation:
         """The relation has only the columns and the rows that the publication includes."""
@@ -640,9 +764,21 @@ def _derive_slot_name(owner: str) -> str:
 
 
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
-    """Check whether the table is as the log describes it, apart from columns that were added since."""
+    """Check whether the table is as the log describes it, apart from columns that were added or widened since."""
     is_same = logged.name == table.name and _has_key(logged, table.key)
-    return is_same and logged.columns == table.log_columns[: len(logged.columns)]
+    pairs = [*zip(logged.columns, table.log_columns, strict=False)]
+    are_kept = all(then.name == now.name and holds_values(then, now) for then, now in pairs)
+    return is_same and are_kept and len(pairs) == len(logged.columns)
+
+
+async def _describe_columns(db: Any, table: CatalogTable) -> list[Column]:
+    dimensions = {column.name: column.dimensions for column in table.columns}
+    columns: list[Column] = await db.describe_types([(*own, dimensions[own.name]) for own in table.log_columns])
+    return columns
+
+
+def _build_schema(table: CatalogTable, columns: Sequence[Column]) -> Schema:
+    return Schema(tuple(column.field for column in columns), tuple(table.key))
 
 
 def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:

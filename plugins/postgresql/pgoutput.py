@@ -135,3 +135,23 @@ class RowDecoder:
                 record.setdefault(UNCHANGED, []).append(name)
             offset += 1
         return record, offset
+
+
+class EarlierRowDecoder(RowDecoder):
+    """Gives the changes from before an ALTER TABLE the columns that the table has afterwards.
+
+    `names`: for each column of the log, its field in the `schema`, or "". `filled`: the values of the other fields.
+    """
+
+    def __init__(self, present: RowDecoder, names: Sequence[str], filled: Record) -> None:
+        vars(self).update(vars(present))
+        decoders = dict(self._columns)
+        self._columns = [(name, decoders.get(name)) for name in names]
+        self._filled = filled
+
+    def _decode_row(self, data: bytes, offset: int) -> tuple[Record, int]:
+        record, offset = super()._decode_row(data, offset)
+        record.pop("", None)
+        if omitted := [*filter(None, record.pop(UNCHANGED, ()))]:
+            record[UNCHANGED] = omitted
+        return record | self._filled, offset

@@ -804,6 +804,11 @@ class Database(abc.ABC):
         async with self.transaction():
             yield
 
+    async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
+        """Give a table another name in its schema."""
+        quoted = self.quote_name(self.locate_table(schema, new_name)[1])
+        await self.execute(f"ALTER TABLE {self.quote_table(schema, name)} RENAME TO {quoted}")
+
     async def is_swappable(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
         """Check that a table is no more than its columns, its primary key and its rows, and nothing depends on it."""
         return False

@@ -25,6 +25,7 @@ EVENTS = (
     "rename_column",
     "widen_column",
     "rename_table",
+    "migrate",
     "add_bad_input",
     "edit_task",
     "edit_running_task",
@@ -89,6 +90,18 @@ class Case(NamedTuple):
         is_sql = self.kind == "table" and self.sink in GROUP_SINKS
         return replaces and is_sql and self.route == "direct" and self.transform != "python"
 
+    @property
+    def follows_sql_log(self) -> bool:
+        return self.follows_log and SOURCES[self.source].key_column == "id"
+
+    @property
+    def renames_copy(self) -> bool:
+        """Whether the copy of a renamed table gets the new name too."""
+        is_plain = (self.transform, self.route, self.table) == ("none", "direct", "our-table")
+        has_own_key = self.key in ("other-key", "transformed-key")
+        follows_all = self.follows_sql_log and self.scope == "all-tables"
+        return follows_all and is_plain and not has_own_key and self.sink in GROUP_SINKS
+
     def is_possible(self) -> bool:
         """Check that such a task can be written down. It may still be refused."""
         return (
@@ -100,6 +113,8 @@ class Case(NamedTuple):
 
     def allows_event(self, event: str) -> bool:
         """Check that the event can happen to this task, and that the task offers the command for it."""
+        if event == "migrate":
+            return self.follows_sql_log
         if event == "repair":
             is_log = self.kind == "file" and self.has_cursor
             return self.route == "direct" and self.has_key and not is_log

@@ -60,6 +60,8 @@ class History:
         self._stored = Rows()
         """What the sink held after the last step."""
         self._neighbors = 0
+        self._table = TABLE
+        """The name that the copy must have."""
         self._is_running = False
 
     # ---- the course of a history
@@ -192,13 +194,13 @@ class History:
 
         def has_outcome() -> bool:
             with contextlib.suppress(Exception):  # the task may just be replacing the table
-                return count_rows(self._sink.read_rows()) == wanted or bool(self._task.find_stop())
+                return count_rows(self._sink.read_rows(self._table)) == wanted or bool(self._task.find_stop())
             return False
 
         if is_delayed:
             poll(has_outcome)
         stop = self._task.find_stop()
-        stored = count_rows(self._sink.read_rows())
+        stored = count_rows(self._sink.read_rows(self._table))
         if stop:
             assert is_allowed_stop(self.case, self.step, stop), f"it has stopped: {stop}"
             assert stored == self._stored, f"it has stopped, but\n{describe_difference(self._stored, stored)}"
@@ -316,10 +318,20 @@ class History:
         self._touch_rows("qty = 5000000000")
         self._run()
 
+    def migrate(self) -> None:
+        """Change the table in ways that the log has no rows for, directly between changes of rows."""
+        self._touch_rows()
+        self._source.tighten_table()
+        self._change_source(f"ALTER TABLE {TABLE} ADD COLUMN stock integer NOT NULL DEFAULT 3")
+        self._touch_rows("stock = 4")
+        assert self._run()
+
     def rename_table(self) -> None:
-        """The copy stays. A task that hides fields does not copy the table under its new name."""
+        """The copy follows, or it stays. A task that hides fields does not copy the table under its new name."""
         self._source.rename_table(TABLE, "goods")
+        self._table = "goods" if self.case.renames_copy else TABLE
         self._run()
+        self._table = TABLE
         if TRANSFORMS[self.case.transform].hides:
             assert not self._sink.read_rows("goods"), "a new table is not held back"
         self._source.rename_table("goods", TABLE)

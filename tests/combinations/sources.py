@@ -66,6 +66,9 @@ class SourceTable(ABC):
         """Insert a row into `NEIGHBOR`. `is_first`: create that table first."""
         raise NotImplementedError
 
+    def tighten_table(self) -> None:  # noqa: B027 -- only for logs
+        """Add a comment, NOT NULL, a constraint and an index, and allow longer codes. No value changes."""
+
     def widen_column(self, name: str) -> None:  # noqa: B027 -- most systems have one type of integer
         """Let an integer column hold 64 bits."""
 
@@ -148,6 +151,13 @@ class ServerTable(SourceTable):
         if is_first and self._is_postgresql:
             self._db.run(f"ALTER TABLE {NEIGHBOR} REPLICA IDENTITY FULL")
         self._db.run(f"INSERT INTO {NEIGHBOR} ({', '.join(row)}) VALUES ({', '.join(map(repr, row.values()))})")
+
+    def tighten_table(self) -> None:
+        actions = "MODIFY version integer NOT NULL COMMENT 'cursor', MODIFY code varchar(60) NOT NULL"
+        if self._is_postgresql:
+            actions = "ALTER version SET NOT NULL, ALTER code TYPE varchar(60)"
+            self._db.run(f"COMMENT ON COLUMN {TABLE}.version IS 'cursor'")
+        self._db.run(f"ALTER TABLE {TABLE} {actions}, ADD CHECK (version > 0)", f"CREATE INDEX i ON {TABLE} (version)")
 
     def widen_column(self, name: str) -> None:
         action = f"ALTER {name} TYPE bigint" if self._is_postgresql else f"MODIFY {name} bigint"

@@ -204,12 +204,16 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
 
 
 async def test_a_dropped_table_says_whether_its_copy_lacks_changes(task: Replication) -> None:
-    await task.run_task("CREATE TABLE quiet (id int PRIMARY KEY); CREATE TABLE busy LIKE quiet")
-    await task.run_task("INSERT INTO busy VALUES (1); DROP TABLE quiet, busy")
+    await task.run_task("CREATE TABLE read_ (id int PRIMARY KEY); CREATE TABLE unread LIKE read_")
+    await task.run_task(
+        "INSERT INTO read_ VALUES (1); ALTER TABLE unread ADD v int ZEROFILL; INSERT INTO unread VALUES (1, 1);"
+        "DROP TABLE read_, unread"
+    )
     await task.run_task()
+    assert task.sink.read_table("read_") == [{"id": 1}]
     changes = (await task.client.get_task("follow")).changes
     assert changes is not None
-    assert {at.name: "last changes" in (at.reason or "") for at in changes.tables} == {"quiet": False, "busy": True}
+    assert {at.name: "last changes" in (at.reason or "") for at in changes.tables} == {"read_": False, "unread": True}
 
 
 async def test_prepared_transactions_arrive_when_they_commit(task: Replication) -> None:

@@ -298,7 +298,8 @@ async def test_a_publication_that_has_omitted_changes_leads_to_a_load(task: Repl
 async def test_a_dropped_table_gets_its_last_changes(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
     await task.run_task(
-        "INSERT INTO t VALUES (1); DROP TABLE t; INSERT INTO u VALUES (2); ALTER TABLE u RENAME TO v; TRUNCATE v"
+        "INSERT INTO t VALUES (1); DROP TABLE t; INSERT INTO u VALUES (2); ALTER TABLE u RENAME TO v; TRUNCATE v;"
+        "ALTER TABLE v ALTER id TYPE bigint"  # so its copy cannot simply be renamed
     )
     assert [task.sink.read_table(name) for name in "tuv"] == [[{"id": 1}], [{"id": 2}], []]
 

@@ -48,6 +48,7 @@ from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
+from node.execution.pipeline.mirror_alterations import MirrorAlterations
 from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.reserved_names import free_site_field
@@ -252,7 +253,8 @@ class Pipeline:
             context = replace(context, interrupted=True)
         if context.changes.mirrors and not (self._plugins.job.letters or self._plugins.writes_to_buffer):
             self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)
-            context = replace(context, changes=replace(context.changes, counter=self._mirror_counts))
+            editor = MirrorAlterations(self._plugins, self._sinks, self._control)
+            context = replace(context, changes=replace(context.changes, counter=self._mirror_counts, editor=editor))
         if isinstance(source, StopsTables):
             self._stops = self._stops or self._create_stops(mirrors=context.changes.mirrors)
             source.stops = self._stops

@@ -250,6 +250,10 @@ class ShardSinks:
         return [sink.position for sink in self._sinks]
 
     @property
+    def plugins(self) -> list[Sink]:
+        return [sink.plugin for sink in self._sinks]
+
+    @property
     def lowest_position(self) -> Position:
         """The position of the last sink that is not finished."""
         return next(sink.position for sink in reversed(self._sinks) if not sink.finished)

@@ -23,6 +23,7 @@ is stored exactly once.
     small_tables    stores the full runs of many small tables in one transaction, and inspects many tables at once
     table_states    reads and writes the state of all those tables
     mirror          commits all tables of a change stream together
+    alterations     renames a mirror and its columns, and drops columns
     net_changes     reduces the changes of a table to the last one for each key, and writes them
     verify          reports which runs and rows the database still has
     read_back       reads a table back and repairs it, for `collect diff`

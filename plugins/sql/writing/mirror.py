@@ -30,7 +30,7 @@ from collect_node.plugin import (
     Retryable,
     SinkContext,
 )
-from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.changes import CHANGE, Alteration, ChangeStep
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.runs import require_position
@@ -38,6 +38,7 @@ from collect_node.plugin.tables import (
     OnDelete,
 )
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition, TableSequence
+from plugins.sql.writing.alterations import TableEditor
 from plugins.sql.writing.moves import RowMover
 from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -79,6 +80,7 @@ class Mirror(SinkPart):
     on_delete: OnDelete
 
     def __post_init__(self) -> None:
+        self._editor = TableEditor(self.db, self.state, self.schemas, self.ownership)
         self._writers: dict[_Target, ChangeWriter] = {}
         self._steps: dict[_Target, list[_Step]] = {}
         self._swaps: dict[str, ChangeStep] = {}
@@ -386,15 +388,18 @@ class Mirror(SinkPart):
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
         if self.db.transactional_ddl:
             await self._drop_staging_tables()
-        transaction = self._transaction
-        self._transaction = None
-        assert transaction is not None
-        await transaction.aclose()
+        await self._end_transaction()
         if not self.db.transactional_ddl:
             await self._drop_staging_tables()
         for name, columns in stale.items():
             for column in columns:
-                await self._drop_column(name, column)
+                await self._editor.drop_column(name, column)
+
+    async def _end_transaction(self) -> None:
+        transaction = self._transaction
+        self._transaction = None
+        assert transaction is not None
+        await transaction.aclose()
 
     async def roll_back(self) -> None:
         """End the open transaction, if there is one."""
@@ -421,6 +426,31 @@ class Mirror(SinkPart):
                 step.records = [record for record in step.records if id(record) not in refused]
         self._held -= len(refused)
         return RecordsRefused([*refused.values()])
+
+    # ---- alterations
+
+    async def alter_table(self, expected: Position, name: str, new_name: str, alteration: Alteration) -> None:
+        """Do what `AltersMirrors.alter_mirror` says for the table `name`, which is then called `new_name`."""
+        self._forget_table(name)
+        if alteration.changes_rows:
+            await self._editor.require_alterable(name, alteration, keeps_deleted=self.on_delete != "delete")
+        try:
+            await self._begin_transaction(expected)  # another attempt may have taken over
+            await self.roll_back()
+            await self._editor.change_names(name, new_name, alteration)
+            writer = await self._choose_writer(_Target(new_name, ""), ChangeStep(), alteration.schema.key)
+            await writer.prepare_page(new_name, Batch("", [], None, None, schema=alteration.schema), columnar=False)
+            if alteration.filled:
+                statement = await writer.prepare_fill(new_name, alteration.schema, alteration.filled)
+                await self._begin_transaction(expected)
+                await self.db.execute(statement.text, *statement.values)
+                await self._end_transaction()
+                writer.report_changed_values()
+        except (RecordError, RecordsRefused) as error:
+            raise Permanent(f"table {name} cannot store the default", code="value") from error
+        finally:
+            await self.roll_back()
+            self._forget_table(new_name)
 
     # ---- swaps
 
@@ -482,11 +512,14 @@ class Mirror(SinkPart):
         missing = SqlCondition(f"NOT EXISTS (SELECT 1 FROM {staging} WHERE {same})") if key else EVERY_ROW
         await (await self._choose_writer(_Target(name, ""), ChangeStep(), key)).remove_rows(name, missing)
 
-    async def _record_swap(self, name: str) -> None:
+    def _forget_table(self, name: str) -> None:
         self._writers = {target: writer for target, writer in self._writers.items() if target.name != name}
         self._parents.pop(name, None)
         self._sequences.pop(name, None)
         self.schemas.forget_table(name)
+
+    async def _record_swap(self, name: str) -> None:
+        self._forget_table(name)
         await advance_sequences(self.db, self.schemas, name)
         for claim in (TableClaim.OPENED, TableClaim.PUBLISHED):
             await self.ownership.add_claim(name, claim)
@@ -501,19 +534,6 @@ class Mirror(SinkPart):
         own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
         columns = await self.schemas.describe_columns(name)
         return [column.name for field, column in columns.items() if field in own and field not in loaded]
-
-    async def _drop_column(self, name: str, column: str) -> None:
-        report = self.schemas.context.report_schema_change
-        table = self.schemas.quote_table(name)
-        quoted = self.db.quote_name(column)
-        try:
-            await self.db.execute(f"ALTER TABLE {table} DROP COLUMN {quoted}")
-            report(f"column {column} of table {name} was dropped, as in the source")
-        except CollectError as error:
-            await self.db.execute(f"UPDATE {table} SET {quoted} = NULL WHERE {quoted} IS NOT NULL")
-            report(f"column {column} of table {name} stays with NULL, although the source no longer has it: {error}")
-        finally:
-            self.schemas.forget_table(name)
 
     async def _drop_staging_tables(self) -> None:
         """Drop the staging tables of the swapped tables, and those of loads that were given up."""

@@ -128,6 +128,20 @@ class ChangeWriter(ShardWriter):
             await self.create_empty_table(name, batch.schema)
         return await self._prepare_rows(name, batch, columnar=columnar)
 
+    async def prepare_fill(self, name: str, schema: Schema, values: Record) -> SqlCondition:
+        """Return the statement that gives all rows these values. Call it outside of transactions."""
+        stored = self._copy_batch(schema, []).schema
+        fitted = await self._fit_batch(name, Batch("", [values], None, None, schema=stored), partial=True)
+        columns, [row] = await self._encode_fields(TableWrite(name, [values], fitted.values), [*values])
+        assignments = []
+        parameters = []
+        for column, value in zip(columns, row, strict=True):
+            placeholder, *bound = ("NULL",) if value is None else self.db.bind_encoded(column, value)
+            assignments.append(f"{column.quoted} = {placeholder}")
+            parameters += bound
+        table = await self.schemas.quote_only(name)
+        return SqlCondition(f"UPDATE {table} SET {', '.join(assignments)}", tuple(parameters))
+
     async def prepare_changes(self, name: str, changes: NetChanges) -> list[TableWrite]:
         """Return the writes for changes, in their order. Call it outside of transactions."""
         schema = changes.schema

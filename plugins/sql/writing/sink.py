@@ -39,6 +39,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
+from collect_node.plugin.changes import Alteration
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import EncodedRows, SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
@@ -56,6 +57,7 @@ from collect_node.plugin.tables import (
 from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.capabilities import (
     AcceptsEncodedRows,
+    AltersMirrors,
     CommitsAndPublishes,
     CommitsFirstRun,
     CommitsSmallRuns,
@@ -169,6 +171,7 @@ class SqlSink(
     Repairable,
     Erasable,
     Flushable,
+    AltersMirrors,
     RunsSql,
     HasReferences,
     CommitsAndPublishes,
@@ -317,6 +320,13 @@ class SqlSink(
     async def flush(self, expected: Position) -> None:
         assert self._mirror is not None
         await self._mirror.store_changes(expected, None)
+
+    async def alter_mirror(self, expected: Position, stream: str, alteration: Alteration) -> None:
+        assert self._mirror is not None
+        name, new_name = (
+            self._name_table(Batch(label, [], None, None)) for label in (stream, alteration.new_name or stream)
+        )
+        await self._mirror.alter_table(expected, name, new_name, alteration)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Raise RecordsRefused if the database refuses rows. The next call then stores the other records."""

@@ -1,0 +1,65 @@
+"""Passes the schema changes of a change stream to the sinks that can apply them without a load.
+
+An alteration speaks of the columns of the source. So it is only applied where these are the columns of the copy, and
+where the task names none of them. Any other table is loaded again. Its rows then pass the transforms, which bind their
+names anew and hold back what a mask might miss.
+"""
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.changes import Alteration
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.sinks import ShardSinks
+from node.spec import streams
+from node.spec.fields import list_needed_fields
+from plugins.capabilities import AltersMirrors, require_capability
+
+
+class MirrorAlterations:
+    """The `MirrorEditor` of one attempt."""
+
+    def __init__(self, plugins: JobPlugins, sinks: ShardSinks, control: JobControl) -> None:
+        self._plugins = plugins
+        self._sinks = sinks
+        self._control = control
+
+    def explain_obstacle(self, table: str) -> str:
+        plugins = self._plugins
+        spec = plugins.spec
+        if plugins.writes_to_buffer:
+            return "other sites may share its copy"
+        if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
+            return "the sink cannot apply that in place"
+        rule = streams.merge_stream_rules(spec, self._name_stream(table))
+        if plugins.binder.hides or spec.transform or rule.transform:
+            return "the task has transforms"
+        if rule.key or any(sink.get("key") for sink in spec.sink):
+            return "the task has a key of its own"
+        return ""
+
+    def _name_stream(self, table: str) -> str:
+        plugins = self._plugins
+        return streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source)) or table
+
+    async def alter_copy(self, table: str, alteration: Alteration, *, is_only_table: bool) -> str:
+        if not (is_only_table or all(map(streams.has_placeholder, self._plugins.spec.sink))):
+            return "other tables share its copy"
+        named = {name.casefold() for sink in self._plugins.spec.sink for _, name in list_needed_fields(sink)}
+        for name in (*alteration.dropped, *alteration.renamed, *alteration.renamed.values()):
+            if name.casefold() in named:
+                return f"the sink's options name the column {name}"
+        if alteration.new_name:
+            alteration = replace(alteration, new_name=self._name_stream(alteration.new_name))
+        self._control.shielded = True  # as in a commit, the sink may be working in a thread
+        try:
+            for sink, position in zip(self._sinks.plugins, self._sinks.positions, strict=True):
+                await require_capability(sink, AltersMirrors).alter_mirror(
+                    position, self._name_stream(table), alteration
+                )
+        except Permanent as error:
+            return error.message
+        finally:
+            self._control.shielded = False
+        return ""

@@ -1,0 +1,289 @@
+"""Parses the definition of a column in ALTER TABLE, and knows which changes of a column keep its values.
+
+Declarations are spelled as SHOW COLUMNS does, without the display widths of integers.
+"""
+
+import re
+from collections import deque
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import msgspec
+
+from plugins.mysql.statements import split_lists, unquote_name
+
+_INTEGERS = ("tinyint", "smallint", "mediumint", "int", "bigint")
+_TEXTS = ("varchar", "tinytext", "text", "mediumtext", "longtext")
+_BLOBS = ("varbinary", "tinyblob", "blob", "mediumblob", "longblob")
+_WITH_CHARSET = (*_TEXTS, "char", "enum", "set")
+_TIMES = ("time", "datetime", "timestamp")
+_SYNONYMS = {
+    **dict.fromkeys(("bool", "boolean"), "tinyint(1)"),
+    **dict.fromkeys(("numeric", "dec", "fixed"), "decimal"),
+    "integer": "int",
+    "character": "char",
+}
+_PLAIN_TYPES = {
+    *(*_INTEGERS, *_TEXTS[1:], *_BLOBS[1:], *_TIMES),
+    *("tinyint(1)", "float", "double", "date", "year", "json", "uuid", "inet4", "inet6"),
+    *("geometry", "point", "linestring", "polygon", "multipoint", "multilinestring", "multipolygon"),
+}
+_DEFAULT_ARGUMENTS = {"decimal": "10,0", "char": "1", "binary": "1", "bit": "1"}
+_ATTRIBUTES = {
+    "NOT", "NULL", "DEFAULT", "AUTO_INCREMENT", "UNIQUE", "PRIMARY", "KEY", "COMMENT", "COLLATE", "CHARACTER",
+    "CHARSET", "ON", "CHECK", "CONSTRAINT", "REFERENCES", "GENERATED", "AS", "VISIBLE", "INVISIBLE", "FIRST", "AFTER",
+}  # fmt: skip
+_MAX_CHARACTER_BYTES = 4
+
+
+class UnknownSyntax(Exception):
+    """A statement is not understood well enough to know the columns afterwards."""
+
+
+class FormColumn(msgspec.Struct, frozen=True, array_like=True):
+    """A column. `collation`: "" unless it holds text. `is_json`: MariaDB checks that its text is JSON."""
+
+    name: str
+    declaration: str
+    collation: str = ""
+    is_json: bool = False
+    is_generated: bool = False
+    is_visible: bool = True
+    is_row_end: bool = False
+    is_nullable: bool = True
+    is_counter: bool = False
+
+    @property
+    def type_name(self) -> str:
+        return re.split(r"\W", self.declaration, maxsplit=1)[0]
+
+    @property
+    def charset(self) -> str:
+        return self.collation.partition("_")[0]
+
+    @property
+    def storage(self) -> tuple[Any, ...]:
+        """All that decides how its values are read, and nothing else."""
+        return self.declaration, self.collation, self.is_json, self.is_generated, self.is_visible
+
+
+class ServerRules(NamedTuple):
+    """`collations`: each character set -> its default collation."""
+
+    is_mariadb: bool
+    collations: Mapping[str, str]
+
+    def resolve_collation(self, name: str) -> str:
+        """Return the server's own name for a collation, or for the default one of a character set."""
+        name = name.lower()
+        name = re.sub(r"^utf8(mb3)?(?=_|$)", "utf8" if "utf8" in self.collations else "utf8mb3", name)
+        return self.collations.get(name, name)
+
+
+class ParsedColumn(NamedTuple):
+    """`default`: its tokens. `says_null`: it has the word NULL. `after`: the column before it; "" for FIRST."""
+
+    column: FormColumn
+    default: Sequence[str] | None = None
+    says_null: bool = False
+    is_primary: bool = False
+    after: str | None = None
+
+
+def normalize_declaration(declaration: str) -> str:
+    """Remove a display width, which MySQL 8 no longer shows."""
+    if declaration == "tinyint(1)" or "zerofill" in declaration:
+        return declaration
+    return re.sub(r"^(\w*int)\(\d+\)|^(year)\(4\)", r"\1\2", declaration)
+
+
+def parse_column(clause: Sequence[str], collation: str, server: ServerRules) -> ParsedColumn:
+    """Parse a name, a type and attributes. `collation`: that of the table. Raises UnknownSyntax."""
+    tokens = deque(clause)
+    try:
+        column = FormColumn(unquote_name(tokens.popleft()), _take_type(tokens), collation)
+        parsed = ParsedColumn(column)
+        while tokens:
+            parsed = _take_attribute(tokens, parsed)
+    except IndexError:
+        raise UnknownSyntax from None
+    column = parsed.column
+    collation = server.resolve_collation(column.collation) if column.type_name in _WITH_CHARSET else ""
+    if collation == "binary":  # it changes the type
+        raise UnknownSyntax
+    column = msgspec.structs.replace(column, collation=collation)
+    if column.declaration == "json" and server.is_mariadb:
+        column = msgspec.structs.replace(column, declaration="longtext", collation="utf8mb4_bin", is_json=True)
+    return parsed._replace(column=column)
+
+
+def _take_word(tokens: deque[str], *words: str) -> str:
+    return tokens.popleft().upper() if tokens and tokens[0].upper() in words else ""
+
+
+def _take_group(tokens: deque[str]) -> list[str]:
+    """Take one token, or all up to the matching parenthesis."""
+    group = [tokens.popleft()]
+    depth = int(group[0] == "(")
+    while depth:
+        group.append(tokens.popleft())
+        depth += (group[-1] == "(") - (group[-1] == ")")
+    return group
+
+
+def _take_expression(tokens: deque[str]) -> list[str]:
+    expression = _take_group(tokens)
+    while tokens and tokens[0].upper() not in _ATTRIBUTES:
+        expression += _take_group(tokens)
+    return expression
+
+
+def _take_type(tokens: deque[str]) -> str:
+    name = tokens.popleft().lower()
+    name = _SYNONYMS.get(name, name)
+    _take_word(tokens, "PRECISION")
+    arguments = [*split_lists(_take_group(tokens)[1:-1])] if tokens and tokens[0] == "(" else []
+    sign = " unsigned" * (_take_word(tokens, "UNSIGNED", "SIGNED") == "UNSIGNED")
+    listed = ",".join("".join(argument) for argument in arguments) or _DEFAULT_ARGUMENTS.get(name, "")
+    if name in ("enum", "set"):
+        if not all(len(member) == 1 and re.fullmatch(r"'([^'\\]|'')*(?<! )'", member[0]) for member in arguments):
+            raise UnknownSyntax
+        return f"{name}({listed})"
+    if name in _PLAIN_TYPES and (not listed or (name in _TIMES and listed == "0")):
+        return name + sign
+    listed += ",0" * (name == "decimal" and "," not in listed)
+    is_sized = name in (*_INTEGERS, *_TIMES, *_DEFAULT_ARGUMENTS, "varchar", "varbinary")
+    if listed and (is_sized or (name in ("float", "double") and "," in listed)):
+        return normalize_declaration(f"{name}({listed}){sign}")
+    raise UnknownSyntax
+
+
+def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:
+    changes: dict[str, Any] = {}
+    match word := tokens.popleft().upper():
+        case "NULL":
+            parsed = parsed._replace(says_null=True)
+        case "NOT" if _take_word(tokens, "NULL"):
+            changes = {"is_nullable": False}
+        case "DEFAULT":
+            parsed = parsed._replace(default=_take_expression(tokens))
+        case "AUTO_INCREMENT":
+            changes = {"is_nullable": False, "is_counter": True}
+        case "PRIMARY" | "KEY":
+            _take_word(tokens, "KEY")
+            parsed = parsed._replace(is_primary=True)
+        case "UNIQUE":
+            _take_word(tokens, "KEY")
+        case "CHARACTER" | "CHARSET" | "COLLATE":
+            _take_word(tokens, "SET")
+            changes = {"collation": unquote_name(tokens.popleft()).strip("'")}
+        case "GENERATED" | "AS":
+            while _take_word(tokens, "ALWAYS", "AS"):
+                pass
+            if _take_group(tokens)[0] != "(":
+                raise UnknownSyntax
+            _take_word(tokens, "VIRTUAL", "STORED", "PERSISTENT")
+            changes = {"is_generated": True}
+        case "VISIBLE" | "INVISIBLE":
+            changes = {"is_visible": word == "VISIBLE"}
+        case "FIRST":
+            parsed = parsed._replace(after="")
+        case "AFTER":
+            parsed = parsed._replace(after=unquote_name(tokens.popleft()))
+        case "COMMENT" | "CHECK" | "CONSTRAINT" | "REFERENCES" | "ON":
+            is_json = word == "CHECK" and [token.upper() for token in tokens][1:2] == ["JSON_VALID"]
+            if is_json or "SET" in map(str.upper, _take_expression(tokens)):  # as in ON DELETE SET NULL
+                raise UnknownSyntax
+        case _:
+            raise UnknownSyntax
+    return parsed._replace(column=msgspec.structs.replace(parsed.column, **changes))
+
+
+def find_fill_value(parsed: ParsedColumn) -> Any:
+    """Return the value that existing rows get in a new column, as the driver would read it.
+
+    Raises ValueError unless it is certain. It is not for an expression, or for a literal that the server may convert.
+    """
+    column = parsed.column
+    tokens = [*(parsed.default or ())]
+    tokens = tokens[1:-1] if tokens[:1] == ["("] else tokens
+    if column.is_generated or column.is_counter or (column.is_json and tokens and tokens[0].upper() != "NULL"):
+        raise ValueError
+    if [*map(str.upper, tokens)] == ["NULL"] or (not tokens and column.is_nullable):
+        if column.type_name == "timestamp" and not (parsed.says_null or tokens):  # explicit_defaults_for_timestamp
+            raise ValueError
+        return None
+    if column.type_name in (*_INTEGERS, "decimal", "double"):
+        return _convert_number("".join(tokens) or "0", column)
+    if not tokens and column.type_name == "enum":
+        tokens = _list_members(column)[:1]
+    if not (match := re.fullmatch(r"(?:_utf8mb4 )?'((?:[^'\\\ufffd]|'')*)'", " ".join(tokens) or "''")):
+        raise ValueError
+    return _convert_text(match[1].replace("''", "'"), column)
+
+
+def _convert_number(literal: str, column: FormColumn) -> Any:
+    literal = {"TRUE": "1", "FALSE": "0", "B'1'": "1", "B'0'": "0"}.get(literal.upper(), literal)
+    if not (match := re.fullmatch(r"('?)(-?\d+(?:\.\d+)?)\1", literal)) or re.fullmatch(r"-[0.]+", match[2]):
+        raise ValueError
+    if column.declaration == "double":
+        return float(match[2])
+    if column.type_name == "decimal":
+        text = f"{Decimal(match[2]):.{_list_numbers(column)[1]}f}"
+        if Decimal(text) == Decimal(match[2]):
+            return text
+    elif column.type_name in _INTEGERS and (column.declaration != "tinyint(1)" or match[2] in ("0", "1")):
+        return int(match[2])
+    raise ValueError
+
+
+def _convert_text(text: str, column: FormColumn) -> str:
+    name = column.type_name
+    patterns = {"date": r"[1-9]\d{3}-(?!00)\d\d-(?!00)\d\d", "char": r"(.*\S)?"}
+    patterns["datetime"] = patterns["date"] + r" \d\d:\d\d:\d\d"
+    is_stored = name in _TEXTS and not text.endswith(" ") and not column.is_json
+    is_stored = is_stored or (name in patterns and re.fullmatch(patterns[name], text) is not None)
+    is_stored = is_stored or (name == "enum" and f"'{text}'" in _list_members(column))
+    if is_stored and (text.isascii() or column.charset == "utf8mb4"):
+        return text
+    raise ValueError
+
+
+def _list_members(column: FormColumn) -> list[str]:
+    return re.findall(r"'(?:[^'\\]|''|\\.)*'", column.declaration)
+
+
+def _list_numbers(column: FormColumn) -> list[int]:
+    return [*map(int, re.findall(r"\d+", column.declaration))]
+
+
+def is_widening(old: FormColumn, new: FormColumn) -> bool:
+    """Check whether the type of `new` holds each value of `old`, and whether a SELECT then gives the same value."""
+    names = (old.type_name, new.type_name)
+    is_unsigned = ["unsigned" in column.declaration for column in (old, new)]
+    if (old.charset, old.storage[2:]) != (new.charset, new.storage[2:]) or old.is_generated:
+        return False
+    if old.declaration == new.declaration:
+        return True
+    if {*names} <= {*_INTEGERS}:
+        steps = _INTEGERS.index(names[1]) - _INTEGERS.index(names[0])
+        is_plain = not re.search(r"tinyint\(1\)|zerofill", old.declaration + new.declaration)
+        return is_plain and steps > 0 and is_unsigned[0] >= is_unsigned[1]
+    if names == ("decimal", "decimal"):
+        (old_digits, old_scale), (digits, scale) = _list_numbers(old), _list_numbers(new)
+        is_plain = "zerofill" not in old.declaration and is_unsigned[0] >= is_unsigned[1]
+        return is_plain and scale == old_scale and digits >= old_digits
+    if names in (("enum", "enum"), ("set", "set")):
+        return "?" not in old.declaration and new.declaration.startswith(old.declaration[:-1] + ",")
+    return any({*names} <= {*family} and _is_longer(old, new, family) for family in (_TEXTS, _BLOBS))
+
+
+def _is_longer(old: FormColumn, new: FormColumn, family: Sequence[str]) -> bool:
+    """`family`: a type with a length, and then those of up to 1, 2, 3 and 4 bytes for the length."""
+    old_rank = family.index(old.type_name)
+    rank = family.index(new.type_name)
+    if old_rank:
+        return rank >= old_rank
+    length = _list_numbers(old)[0]
+    return length * _MAX_CHARACTER_BYTES < 256**rank if rank else length <= _list_numbers(new)[0]
