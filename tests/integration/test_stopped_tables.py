@@ -5,6 +5,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from collect_node import RunFailed
 from tests.integration.test_postgresql_changes import Replication, count_rows, start_replication
@@ -13,6 +15,7 @@ from tests.scenarios.mesh import wait_until
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TABLES = ("checked", "healthy", "locked", "named", "viewed", "widened")
 CREATE = "CREATE TABLE {0} (id int PRIMARY KEY, note varchar(9), email text); INSERT INTO {0} VALUES (1, 'a', 'b');"
+NEEDS_EMAIL = {"named": {"transform": [{"plugin": "fields", "where": "id <> 0 OR email IS NULL"}]}}
 STAGING = "SELECT count(*) FROM _collect._collect_tables WHERE staging <> ''"
 
 
@@ -36,8 +39,7 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
     def read_copies() -> list[object]:
         return [count_rows(task.sink, "SELECT t::text FROM {} AS t", name) for name in ("checked", "named", "viewed")]
 
-    required = {"named": {"transform": [{"plugin": "fields", "where": "id <> 0 OR email IS NULL"}]}}
-    await task.run_task("".join(map(CREATE.format, TABLES)), streams=required, errors={"max": 1})
+    await task.run_task("".join(map(CREATE.format, TABLES)), streams=NEEDS_EMAIL, errors={"max": 1})
     before = read_copies()
     task.sink.run(
         "CREATE VIEW report AS SELECT note FROM viewed",
@@ -77,6 +79,35 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
     await task.run_task(insert_rows(4))
     assert (task.list_differences(), await read_stops(task)) == ([], {})
     assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
+
+
+async def test_a_stop_does_not_repeat_what_a_webhook_has_got(task: Replication) -> None:
+    received = list[tuple[str, int]]()
+
+    async def receive_records(request: web.Request) -> web.Response:
+        received.extend((record["_table"], record["id"]) for record in await request.json() if "id" in record)
+        return web.Response()
+
+    async def has_loaded() -> bool:
+        changes = (await task.client.get_task("follow")).changes
+        return changes is not None and changes.streaming == 2
+
+    async def has_last_row() -> bool:
+        return ("healthy", 2) in received and "named" in await read_stops(task)
+
+    app = web.Application()
+    app.router.add_post("/", receive_records)
+    await task.change_source(CREATE.format("healthy") + CREATE.format("named"))
+    async with TestServer(app, host="127.0.0.1") as server:
+        sink = {"plugin": "http", "url": f"http://127.0.0.1:{server.port}/"}
+        await task.client.submit(task.build_spec({"idle_timeout": "never"}, sink=sink, streams=NEEDS_EMAIL))
+        await wait_until(has_loaded, "the first load", 180)
+        await task.change_source("ALTER TABLE named RENAME email TO mail; INSERT INTO named VALUES (2)")
+        await wait_until(lambda: read_stops(task), "the stop", 180)
+        await task.change_source("INSERT INTO healthy VALUES (2)")
+        await wait_until(has_last_row, "the other table", 180)
+        await task.client.control_task("follow", "cancel")
+    assert sorted(received) == [("healthy", 1), ("healthy", 2), ("named", 1)]
 
 
 async def test_a_fault_of_the_whole_sink_stops_no_table(task: Replication) -> None:

@@ -134,6 +134,7 @@ class Pipeline:
                 if not self._isolate_fault(error):
                     raise
                 await self._roll_back()
+                self._sinks.resume = self.progress.position
 
     async def _roll_back(self) -> None:
         """Discard what is not committed, before another attempt."""

@@ -189,6 +189,8 @@ class ShardSinks:
         self.step = ""
         self.opened_at = Checkpoint()
         """What the last sink had committed when it was opened."""
+        self.resume: Position = None
+        """Where a sink that stores no position continues, if that is later than the start of the job."""
         self.published = False
         """Whether the sinks have published the run together with their last commit."""
 
@@ -219,7 +221,10 @@ class ShardSinks:
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):
             await verify_sink(self._plugins, index, sink.plugin)
-        self.opened_at = await sink.plugin.open(self._plugins.build_sink_context(index))
+        context = self._plugins.build_sink_context(index)
+        if self.resume is not None:
+            context = msgspec.structs.replace(context, resume=self.resume)
+        self.opened_at = await sink.plugin.open(context)
         sink.position = self.opened_at.position
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
