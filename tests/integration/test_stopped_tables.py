@@ -110,8 +110,10 @@ async def test_a_stop_does_not_repeat_what_a_webhook_has_got(task: Replication) 
     assert sorted(received) == [("healthy", 1), ("healthy", 2), ("named", 1)]
 
 
-async def test_a_fault_of_the_whole_sink_stops_no_table(task: Replication) -> None:
-    await task.run_task("".join(map(CREATE.format, TABLES)))
+async def test_a_fault_of_the_whole_sink_stops_no_table_but_a_new_type_does(task: Replication) -> None:
+    query = "SELECT id, note FROM {}"
+    sink = {"plugin": "sql", "url": task.sink.url, "table": "{stream}", "on_delete": "keep"}
+    await task.run_task("".join(map(CREATE.format, TABLES)), sink=sink)
     task.sink.run(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'closed'; END$$",
         "CREATE TRIGGER closed BEFORE UPDATE ON _collect._collect_positions EXECUTE FUNCTION refuse()",
@@ -123,4 +125,11 @@ async def test_a_fault_of_the_whole_sink_stops_no_table(task: Replication) -> No
     await task.run_task(insert_rows(2))
     run = (await task.client.get_task("follow")).run
     assert run is not None
-    assert (task.list_differences(), run.records.written) == ([], 1 + 2 * len(TABLES))
+    assert (task.list_differences(query), run.records.written) == ([], 1 + 2 * len(TABLES))
+
+    with pytest.raises(RunFailed, match=r"widened is stopped: .*note.*--full-refresh --stream widened`"):
+        await task.run_task("ALTER TABLE widened ALTER note TYPE bytea USING 'x'; INSERT INTO healthy VALUES (8)")
+    assert task.list_differences(query) == ["widened"]
+    await task.client.control_task("follow", "run", {"full_refresh": True, "streams": ["widened"]}, yes=True)
+    await task.client.wait("follow", timeout=120)
+    assert task.list_differences(query) == []

@@ -375,6 +375,14 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
     source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
     sink = {"plugin": "sql", "connection": "stops", "table": "{stream}"}
     task = await shops.submit("stops", sink, source=source, mode="incremental")
+    kept_sink = sink | {"table": "kept_{stream}", "on_delete": "keep"}
+    kept = await shops.submit("kept", kept_sink, source=source | {"exclude": ["tags"]}, mode="incremental")
+
+    async def wait_for_kept_sales(count: int) -> None:
+        def count_rows() -> Rows:
+            return [(len(warehouse.read_table(name)),) for name in ("kept_clients", "kept_sales")]
+
+        await shops.wait_until_equal(count_rows, lambda: [(1,), (count,)])
 
     async def insert_and_compare(number: int, *compared: str) -> None:
         def read_rows(base: ScratchDatabase) -> Rows:
@@ -384,6 +392,7 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
         await shops.wait_until_equal(lambda: read_rows(warehouse), lambda: read_rows(till))
 
     await insert_and_compare(1, *names)
+    await wait_for_kept_sales(1)
     till.run(
         "ALTER TABLE clients ALTER postcode TYPE text",
         "INSERT INTO clients VALUES (9, 'A1')",
@@ -394,6 +403,12 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
     await insert_and_compare(2, "sales")
     assert not report.blocked
     assert [row["id"] for row in warehouse.read_table("clients")] == [1]
+
+    report = await shops.mesh.wait_for_report("lyon", kept, lambda at: at.blocked)
+    assert re.match(r"table clients: .*postcode.*--site lyon --accept-sink", report.error or "")
+    await wait_for_kept_sales(1)
+    await shops.mesh.client.control_task(kept, "run", {"accept_sink": True}, site="lyon", yes=True)
+    await wait_for_kept_sales(2)
 
     warehouse.run("ALTER TABLE clients ALTER postcode TYPE text")
     till.run("ALTER TABLE tags ADD PRIMARY KEY (id)")
