@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable
 
+from collect_node.plugin import TableError
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
@@ -203,8 +204,10 @@ class Follower(Copier):
         assert self._display is not None
         known = len(self.result.tables)
         rows = self.result.rows
-        super()._finish_run(task, code)
         position = find_change_position(self._node.open_task().live_task) or self._display.position
+        statuses = {state.status for state in position.tables.values()}
+        is_partial = code == TableError.code and statuses == {"", "stopped"}
+        super()._finish_run(task, "" if is_partial else code)
         sink = self._job.task.spec.sink[0]
         self.result.tables[known:] = [
             CopiedTable(

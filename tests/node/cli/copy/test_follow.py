@@ -113,6 +113,20 @@ def test_a_lake_mirror_asks_before_it_drops_the_rows_of_others(postgresql_logica
     assert (refused.returncode, "somebody else" in refused.stderr, read_tags()) == (2, True, [1, 2, 78])
 
 
+def test_a_later_call_goes_on_without_a_table_that_has_lost_its_key(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, SHOP)
+    mirror = create_database(postgresql_logical)
+    arguments = (shop, mirror, "--follow", "--keep-slot", "--set", "source.idle_timeout=0.1")
+    first = run_copy(*arguments)
+    assert first.returncode == 0, first.stderr
+    run_psql(shop, f"{CHANGES}; ALTER TABLE tags DROP CONSTRAINT tags_pkey")
+    second = run_copy(*arguments)
+    assert (second.returncode, "tags is stopped: " in second.stderr) == (3, True), second.stderr
+    assert is_equal(shop, mirror)
+    for statement in re.findall(r"in the source: (.*);", second.stderr)[-1].split(";"):
+        run_psql(shop, statement)
+
+
 def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> None:
     shop, mirror = create_database(postgresql_logical, SHOP), create_database(postgresql_logical)
     subprocess.run([COMMAND[0], "connections", "add", "shop", shop, "--local"], check=True, capture_output=True)
