@@ -451,8 +451,8 @@ async def test_a_trial_creates_nothing_and_only_the_first_run_warns(task: Replic
 async def test_a_dropped_mirror_table_is_loaded_again(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     task.sink.run("DROP TABLE t")
-    with pytest.raises(RunFailed, match="--full-refresh"):
-        await task.run_task("INSERT INTO t VALUES (3)")
+    await task.run_task("INSERT INTO t VALUES (3)")
+    assert task.list_differences() == []
 
 
 async def test_a_transaction_larger_than_memory_arrives_whole(task: Replication) -> None:
