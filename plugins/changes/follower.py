@@ -528,6 +528,11 @@ class LogFollower:
         context = self._source.context
         state = self._position.tables[name]
         info = self._catalog.get(name, TableInfo(None))
+        # The changes during a load blur the count, so a copy that keeps getting them is checked before as well.
+        is_counted = state.live and reload.compatible and state.count is not None and not state.count.is_estimate
+        if is_counted and not reload.refreshes and (problem := await self._explain_added_rows(name)):
+            await self._stop_table(name, "stopped", problem)
+            return
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
         state.live = state.live and reload.compatible and not (info.keyless or state.is_altering)
         state.is_altering = False

@@ -101,6 +101,14 @@ async def test_a_truncate_spares_added_rows(job: Job, shop: ScratchDatabase) -> 
     assert query_mirror(job) == [5]
 
 
+async def test_changes_during_a_load_do_not_hide_added_rows(job: Job, shop: ScratchDatabase) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    query_mirror(job, "INSERT INTO orders VALUES (99, 0)")
+    shop.run("ALTER TABLE orders ADD share float DEFAULT random()", "UPDATE orders SET n = 0")
+    assert "added to its copy, 1 in all" in str((await job.run()).error)
+    assert query_mirror(job) == [1, 2, 3, 99]
+
+
 async def test_several_tables_cannot_share_one_mirror(job: Job, shop: ScratchDatabase) -> None:
     with pytest.raises(ProblemError, match="several tables in one"):
         await job.submit(follow_shop(shop), mirror_into(job) | {"table": "t"}, mode="incremental", combine_streams=True)

@@ -44,6 +44,7 @@ async def test_a_table_that_was_unlogged_is_loaded_again(job: Job, source: Scrat
     await job.submit(follow_shop(source) | {"publication": "p"}, mirror_into(job), mode="incremental")
     bulk_load = "ALTER TABLE {0} SET UNLOGGED; INSERT INTO {0} VALUES (2); ALTER TABLE {0} SET LOGGED; VACUUM FULL {0};"
     script = bulk_load.format("wide") + bulk_load.format("narrow") + "VACUUM FULL vacuumed; TRUNCATE emptied"
+    script += "; UPDATE wide SET v = 'x'; DELETE FROM narrow WHERE id = 2"  # of rows that the copies lack
     assert await list_loaded_tables(job, source, script) == {"wide", "narrow"}
 
 

@@ -60,6 +60,7 @@ class SiteMirrors:
         state.load = step.load or state.load
         if step.action == "swap":
             self._swapped.add(batch.stream)
+        if step.action in ("begin", "swap"):
             await self.counts.explain_added_rows(head.mirrors, batch.stream)
         elif step.action == "truncate" and not step.load:
             await self.counts.explain_added_rows(head.mirrors, batch.stream, truncates=True)

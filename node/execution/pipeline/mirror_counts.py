@@ -125,6 +125,8 @@ class MirrorCounts:
                 continue
             state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
             state.writes += kinds.total()
+            if state.load:  # the copy may lack rows: an update then adds one, and a delete finds none
+                kinds = Counter(truncate=kinds["truncate"], insert=kinds["insert"] + kinds["update"])
             if count := state.count:
                 removed = count.added if kinds["truncate"] else count.removed
                 state.count = RowCount(
@@ -190,7 +192,7 @@ class MirrorCounts:
         if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
         if count.is_estimate or self._plugins.job.site:  # a site has gone on already
-            self._warn_of_deletion(table, f"{cause} has deleted up to {format_count(stored - expected, 'row')}")
+            self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
             return ""
         stream = table if self._plugins.binder.has_several_streams else ""
         need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
