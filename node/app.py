@@ -11,7 +11,6 @@ from functools import partial
 
 import msgspec
 import zmq
-from structlog import get_logger
 
 from collect_node.client import tokens
 from gossip.config import SwimConfig
@@ -28,6 +27,7 @@ from node.core.protocol.effects import Notice
 from node.execution.host.roots import build_roots
 from node.files import DataDirectory
 from node.local_node import LocalNode
+from node.logs import get_logger
 from node.membership.bootstrap import StartDecision
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery

@@ -10,7 +10,6 @@ import secrets as chance
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
-from importlib.metadata import version as distribution_version
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,6 +45,7 @@ from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import C, Service, ServiceHost
 from node.services.tasks.roots import inspect_plugin
+from plugins.entry_points import read_own_version
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 from sharding.ownership import OwnershipConfig
@@ -74,7 +74,7 @@ class LocalNode(abc.ABC):
         self.config = config
         self._salvage = salvage
         self._services = services
-        self.version = distribution_version("collect-node")
+        self.version = read_own_version()
         self._exit_stack = AsyncExitStack()
         self.quotas = Quotas()
         self.task_logs = TaskLogs(config.node.name)

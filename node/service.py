@@ -12,8 +12,6 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
-from structlog import get_logger
-
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import MemberState
@@ -27,6 +25,7 @@ from node.core.scheduling.results import RunCounters
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
+from node.logs import get_logger
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.driver import CoreDriver

@@ -1,13 +1,12 @@
 """Tunes the Python interpreter for a node, and checks the process's limit of open files."""
 
-import contextlib
 import gc
 import math
 import os
 import resource
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 MIN_OPEN_FILES = 128
 """Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
@@ -107,16 +106,3 @@ def freeze_loaded_objects() -> None:
     Do not collect first: that frees only about 3,000 objects, and holds up the first answers for 60 to 100 ms.
     """
     gc.freeze()
-
-
-@contextlib.contextmanager
-def hide_module(name: str) -> Iterator[None]:
-    """Let imports of this module fail within the block, so that a library does without an optional dependency."""
-    if name in sys.modules:
-        yield
-        return
-    sys.modules[name] = None  # type: ignore[assignment]  # the documented way to make an import fail
-    try:
-        yield
-    finally:
-        del sys.modules[name]

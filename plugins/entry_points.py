@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 OWN_PACKAGE = "collect-node"
+GROUP_PREFIX = "collect_node."
 
 
 def read_entry_points(group: str) -> list[importlib.metadata.EntryPoint]:
@@ -28,10 +29,23 @@ def _read_change_time(folder: str) -> int:
 
 @functools.lru_cache(maxsize=1)
 def _scan_packages(_path: tuple[tuple[str, int], ...]) -> tuple[importlib.metadata.EntryPoint, ...]:
-    """Read the metadata of all packages, which takes tens of milliseconds. `_path` is the key of the cache."""
-    points = importlib.metadata.entry_points()
-    groups = sorted(group for group in points.groups if group.startswith("collect_node."))
-    return tuple(point for group in groups for point in points.select(group=group))
+    """Search all packages. `_path` is the key of the cache. Of a package that is installed twice, the first counts.
+
+    Do not use `importlib.metadata.entry_points`: it parses the entry points of every package, which takes 20 ms.
+    """
+    packages: dict[str | None, importlib.metadata.Distribution] = {}
+    for package in importlib.metadata.distributions():
+        if GROUP_PREFIX in (package.read_text("entry_points.txt") or ""):
+            packages.setdefault(read_name_and_version(package)[0], package)
+    points = (point for package in packages.values() for point in package.entry_points)
+    return tuple(sorted((point for point in points if point.group.startswith(GROUP_PREFIX)), key=lambda p: p.group))
+
+
+def read_own_version() -> str:
+    """Return the installed version of this program."""
+    packages = (read_name_and_version(point.dist) for point in read_all_entry_points())
+    known = next((version for name, version in packages if name == OWN_PACKAGE), None)
+    return known or importlib.metadata.version(OWN_PACKAGE)
 
 
 def rank_entry_point(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:
@@ -43,4 +57,7 @@ def rank_entry_point(point: importlib.metadata.EntryPoint) -> tuple[bool, str, s
 @functools.lru_cache(maxsize=32)
 def read_name_and_version(distribution: importlib.metadata.Distribution | None) -> tuple[str | None, str | None]:
     """Read the name and version of a package. Cached, because each access parses all its metadata again."""
-    return (None, None) if distribution is None else (distribution.name, distribution.version)
+    if distribution is None:
+        return None, None
+    metadata = distribution.metadata
+    return metadata["Name"], metadata["Version"]

@@ -8,6 +8,7 @@ If two packages use one name, collect-node's own plugin wins, else the package t
 reports the other as broken.
 """
 
+import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
@@ -233,13 +234,20 @@ def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:
     if entry.loaded is None and entry.error is None:
         try:
             plugin = entry.load()
-            entry.error = find_fault(plugin, BASES[kind])
+            entry.error = _check_class(plugin, kind) if isinstance(plugin, type) else find_fault(plugin, BASES[kind])
             if entry.error is None:
-                build_schema(plugin.Options)
                 entry.loaded = plugin
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- a plugin that fails to import must not stop the node
             entry.error = format_plugin_error(error)
     return entry.loaded
+
+
+@functools.cache
+def _check_class(plugin: type[Plugin], kind: str) -> str | None:
+    """Return the fault of a plugin. Cached, so that a forked worker does not repeat the checks of its parent."""
+    if (fault := find_fault(plugin, BASES[kind])) is None:
+        build_schema(plugin.Options)
+    return fault
 
 
 def format_plugin_error(error: BaseException) -> str:

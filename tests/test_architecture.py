@@ -21,14 +21,15 @@ EXAMPLE = ROOT / "examples" / "plugin"
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "ctypes", "fcntl", "glob", "io", "logging", "multiprocessing", "os", "pathlib",
     "psutil", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "structlog", "subprocess",
-    "sys", "tempfile", "threading", "time", "urllib", "uuid", "uvloop", "zmq",
+    "sys", "tempfile", "threading", "time", "urllib", "uuid", "uvloop", "zmq", "node.logs",
 }  # fmt: skip
 """Modules that use the clock, the disk, the network, threads or randomness."""
 
 ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
-    "node.systems", "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
+    "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.transport", "node.membership",
+    "node.core",
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip

@@ -7,6 +7,7 @@ These files serve several commands:
     commands        the list of commands
     app             runs a command and returns its exit code
     session         options that all commands share, and the call to a node
+    inputs          values, the local configuration, and confirmations
     spec_files      reads task files
     local_connections   the user's own connections, and those of local nodes
     passwords       the caller's passwords and defaults for a URL

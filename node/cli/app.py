@@ -12,13 +12,15 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-
-from cyclopts import App, CycloptsError
+from typing import TYPE_CHECKING
 
 from collect_node.client.errors import InvalidInput
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT
 from node.cli.commands import COMMANDS, OVERVIEW, SUMMARIES
 from node.cli.failures import OK, USAGE, CommandError, UsageError
+
+if TYPE_CHECKING:
+    from cyclopts import App
 
 HEADER = """\
 Usage: collect COMMAND [OPTIONS]
@@ -36,11 +38,13 @@ NAMES = dict.fromkeys(
 """All commands and groups of commands, each group before its commands."""
 
 
-def build_app(argv: Sequence[str]) -> App:
+def build_app(argv: Sequence[str]) -> "App":
     """Build the command that `argv` starts with, and its subcommands. If `argv` is empty, build all commands.
 
     Only the modules of these commands are imported, which keeps the start quick.
     """
+    from cyclopts import App
+
     wanted = _find_command(argv)
     apps = {"": App(name="collect", version=_get_version, exit_on_error=False, help_epilogue=EXIT_CODES)}
     for position, name in enumerate(NAMES):
@@ -61,12 +65,9 @@ def run_command(argv: Sequence[str] | None = None) -> int:
         if not words or words[0] in ("-h", "--help"):
             print(format_overview())
             return OK
-        completing = words[0] == "__complete"  # the completion script asks for the candidates for the last word
-        if not completing:
-            _check_command(words)
-        code = build_app(words[1:-1] if completing else words)(words, result_action="return_value")
-    except CycloptsError:
-        return USAGE
+        if _is_plain_copy(words):
+            return int(pkgutil.resolve_name("node.cli.copy.session:run_plain_copy")(*words[1:]))
+        return _parse_and_run(words)
     except InvalidInput as error:
         print(error, file=sys.stderr)
         return USAGE
@@ -78,6 +79,23 @@ def run_command(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         sys.stderr.close()
         return OK
+
+
+def _is_plain_copy(words: Sequence[str]) -> bool:
+    """Check for `copy SOURCE SINK` without options. Loading the parser would take a tenth of a small copy's time."""
+    return len(words) == 3 and words[0] == "copy" and all(word and not word.startswith("-") for word in words)
+
+
+def _parse_and_run(words: Sequence[str]) -> int:
+    from cyclopts import CycloptsError
+
+    completing = words[0] == "__complete"  # the completion script asks for the candidates for the last word
+    if not completing:
+        _check_command(words)
+    try:
+        code = build_app(words[1:-1] if completing else words)(words, result_action="return_value")
+    except CycloptsError:
+        return USAGE
     return code if isinstance(code, int) else OK
 
 

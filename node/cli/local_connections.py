@@ -15,8 +15,8 @@ from collect_node.client.contexts import resolve_urls
 from collect_node.client.tokens import get_token_folder, locate_token_file
 from collect_node.schema.connections import ConnectionSpec
 from node.cli.failures import CommandError, UsageError
+from node.cli.inputs import load_node_config
 from node.cli.output import print_warning
-from node.cli.session import DEFAULT_ENDPOINT, call_mesh, load_node_config
 
 if TYPE_CHECKING:
     from node.spec.connections import Connection
@@ -114,7 +114,7 @@ def _read_node_connection(name: str, tenant: str) -> "Connection | None":
     first = next(iter(connections.values()), None)
     if first is None or all(connection.spec == first.spec for connection in connections.values()):
         return first
-    for url in resolve_urls(DEFAULT_ENDPOINT.url, DEFAULT_ENDPOINT.context):
+    for url in resolve_urls((), None):
         if (token_file := locate_token_file(url)) and token_file.parent in connections:
             return connections[token_file.parent]
     raise UsageError(
@@ -124,6 +124,8 @@ def _read_node_connection(name: str, tenant: str) -> "Connection | None":
 
 
 def _ask_mesh(name: str, tenant: str) -> "Connection | None":
+    from node.cli.session import DEFAULT_ENDPOINT, call_mesh
+
     try:
         info = call_mesh(
             DEFAULT_ENDPOINT, lambda client: client.get_connection(name, tenant=tenant), timeout=MESH_TIMEOUT

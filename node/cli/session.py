@@ -1,22 +1,17 @@
 """What all commands share: the options that choose a node, and the call to it."""
 
 import asyncio
-import os
-import signal
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
-import msgspec
 from cyclopts import Group, Parameter
 
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.connection import TIMEOUT
 from collect_node.client.contexts import ConnectionTarget, resolve_target, resolve_urls
-from collect_node.schema.losses import Loss, describe_losses
 from node.cli.failures import (
     FAILED,
     OK,
@@ -27,15 +22,14 @@ from node.cli.failures import (
     UsageError,
     choose_refusal_code,
     format_problem,
-    sanitize_text,
 )
+from node.cli.inputs import confirm_losses
 from node.cli.output import OutputFormat
 from node.cli.startup import wait_for_local_node
 
 if TYPE_CHECKING:
     from cyclopts.completion import CompletionContext
 
-    from node.config.config import Config
 
 T = TypeVar("T")
 
@@ -156,24 +150,6 @@ def parse_duration_flag(flag: str, text: str) -> float:
         raise UsageError(f"{flag}: {error}") from None
 
 
-def parse_value(text: str) -> Any:
-    """Parse an argument as JSON, or return it as text if it is not JSON. The node parses amounts such as 50GB."""
-    try:
-        return msgspec.json.decode(text)
-    except msgspec.DecodeError:
-        return text
-
-
-def load_node_config(file: Path | None, data_dir: Path | None = None) -> "Config":
-    """Load the configuration that a node would have if it were started here. Raises CommandError."""
-    from node.config.config import ConfigError, load_config
-
-    try:
-        return load_config(file, os.environ, {"node.data_dir": str(data_dir)} if data_dir else {})
-    except ConfigError as error:
-        raise UsageError(str(error)) from None
-
-
 def report_refusals(refusals: Sequence[object], total: int) -> int:
     """Print the refusals among `total` requests, and return the exit code."""
     for refusal in refusals:
@@ -201,32 +177,3 @@ async def send_confirmed(send: Callable[..., Awaitable[T]], *, yes: bool) -> T:
     except Unconfirmed as refusal:
         confirm_losses(refusal.losses, yes=False)
     return await send(yes=True)
-
-
-def confirm_losses(losses: Sequence[Loss], *, yes: bool) -> None:
-    """Say what would be destroyed, and ask, unless the user gave --yes. Raises CommandError as `ask_confirmation`."""
-    if losses and not yes:
-        lines = map(sanitize_text, describe_losses(losses).split("\n"))
-        ask_confirmation("\n".join([*lines, "Continue?"]))
-
-
-def ask_confirmation(question: str) -> None:
-    """Ask on the terminal. Raises CommandError unless the answer is yes, and UsageError if there is no terminal."""
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise UsageError(f"{question} There is no terminal to ask on; add --yes to confirm")
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    if _read_answer().strip().lower() not in ("y", "yes"):
-        raise CommandError("nothing was changed")
-
-
-def _read_answer() -> str:
-    """Read a line from the terminal. Ctrl-C and Ctrl-D give "", even while an event loop handles the signals."""
-    is_main = threading.current_thread() is threading.main_thread()
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler) if is_main else None
-    try:
-        return input("")
-    except (KeyboardInterrupt, EOFError):
-        return ""
-    finally:
-        if previous is not None:
-            signal.signal(signal.SIGINT, previous)

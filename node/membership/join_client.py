@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import zmq
-from structlog import get_logger
 from zmq.utils.monitor import parse_monitor_message
 
 from node.address import BadAddress, join_address, split_address
+from node.logs import get_logger
 from node.membership.join_server import (
     DECODE_ERRORS,
     VERSION,

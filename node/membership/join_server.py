@@ -27,8 +27,8 @@ from dataclasses import dataclass
 
 import msgspec
 import zmq
-from structlog import get_logger
 
+from node.logs import get_logger
 from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BadRoster, Roster, RosterEntry

@@ -17,7 +17,6 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from structlog import get_logger
 from zeroconf import Error as ZeroconfError
 from zeroconf import InterfaceChoice, IPVersion, NonUniqueNameException, ServiceInfo, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
@@ -25,6 +24,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from collect_node.plugin.hosts import is_loopback
 from gossip.identity import NodeId
 from node.address import BadAddress, split_address
+from node.logs import get_logger
 from node.membership.seeds import ProposeAddresses
 
 SERVICE = "_collect-node._tcp.local."

@@ -13,12 +13,12 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 import msgspec
-from structlog import get_logger
 
 from gossip.effects import Changed, Conflict, Leave, Retire, SetMeta
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState, Meta, encode_meta
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.membership.swim_driver import MembershipConfig, NodeIdentity, SwimDriver
 from node.membership.timer import LoopHeartbeat

@@ -27,9 +27,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import msgspec
-from structlog import get_logger
 
 from gossip.identity import Boot, NodeId
+from node.logs import get_logger
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BUCKETS, BadRoster, Roster, RosterEntry, get_roster_bucket

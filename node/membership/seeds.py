@@ -21,9 +21,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from structlog import get_logger
-
 from node.address import BadAddress, join_address, shift_port, split_address
+from node.logs import get_logger
 from node.transport.base import Backoff
 
 if TYPE_CHECKING:

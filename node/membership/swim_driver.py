@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, assert_never
 
 import msgspec
-from structlog import get_logger
 
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Left, Readmit, Received, Send, Tick
@@ -23,6 +22,7 @@ from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim
 from node.address import choose_advertised_address, shift_port
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.membership.join_client import JoinAttempts, JoinResult
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer

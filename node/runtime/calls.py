@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from typing import Any, TypeVar, cast
 
 import msgspec
-from structlog import get_logger
 
 from gossip.identity import NodeId
 from gossip.member import MemberState
@@ -19,6 +18,7 @@ from node.calls import Call, CallHandler, decode_call
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.messages import RpcResponse
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from sharding.slots import get_region, make_slot
 

@@ -14,11 +14,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from structlog import get_logger
-
 from node.clock import read_boottime
 from node.core.counts import find_batch_end
 from node.core.machine import Core
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.storage import Storage
 from node.spec.effective import validate_fact

@@ -5,8 +5,6 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from structlog import get_logger
-
 from gossip.identity import NodeId
 from gossip.member import Member
 from node.clock import read_boottime, read_wall_ms
@@ -15,6 +13,7 @@ from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Notice, RunJobs, SavePromises, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.core.protocol.messages import BadMessage, ReplicaMessage, UnknownKind
+from node.logs import get_logger
 from node.runtime.calls import Rpc
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgspec
-from structlog import get_logger
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
+from node.logs import get_logger
 from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
 from state.envelope import chunk_by_size

@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from structlog import get_logger
-
 from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
 from gossip.effects import Conflict
@@ -32,6 +30,7 @@ from node.execution.host.programs import list_programs
 from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
 from node.execution.host.secrets import Secrets
 from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
+from node.logs import get_logger
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot

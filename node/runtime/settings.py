@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
-from structlog import get_logger
 
 from node.config.config import KEYS
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
+from node.logs import get_logger
 from node.problems import build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions

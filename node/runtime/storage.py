@@ -10,8 +10,7 @@ from array import array
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from structlog import get_logger
-
+from node.logs import get_logger
 from state.envelope import BadEnvelope, Writer
 from state.replay import EnvelopeId, LogGap, LogReplayer
 from state.snapshot import StoredFact

@@ -7,11 +7,10 @@ import time
 from collections import OrderedDict, deque
 from typing import Any
 
-from structlog import get_logger
-
 from collect_node.schema.tasks import LogEntry, LogLevel
 from node.core.protocol.jobs import JobReport
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 
 log = get_logger(__name__)
 

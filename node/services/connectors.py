@@ -14,7 +14,6 @@ from typing import Annotated, NamedTuple
 import msgspec
 from aiohttp import web
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.tasks import ProblemItem
@@ -35,6 +34,7 @@ from node.execution.host.programs import (
     check_release,
     read_installation,
 )
+from node.logs import get_logger
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost

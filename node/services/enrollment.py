@@ -9,7 +9,6 @@ from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocation
 from collect_node.schema.tasks import ProblemItem
@@ -18,6 +17,7 @@ from node.api.response import Reply
 from node.api.route import delete, get, post
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 from node.problems import build_not_found, build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.join_tokens import MAX_TOKEN_TTL, MAX_USES, JoinTokenRecord

@@ -5,6 +5,7 @@ that the table does not name are text, as the server writes them: enums, composi
 declarations name types that another database may not have.
 """
 
+import functools
 import re
 
 from msgspec.structs import replace
@@ -74,6 +75,7 @@ _DECLARATION = re.compile(rf"{_NAME}(\.{_NAME})?( [a-z]+)*(\([\w,-]+\))?( [a-z]+
 """It has no room for a second column or statement. Only the server can tell whether its words name a type."""
 
 
+@functools.lru_cache(maxsize=1024)
 def from_native_type(declaration: str) -> Type:
     """Return the type of a column with this declaration."""
     if declaration.endswith("[]"):

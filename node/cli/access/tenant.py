@@ -9,8 +9,9 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from node.cli.failures import UsageError
+from node.cli.inputs import parse_value
 from node.cli.output import format_pairs, print_item, print_items
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh, parse_value, send_confirmed
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh, send_confirmed
 from node.spec.tenant_grants import get_tenant_folder
 
 KEYS = TenantPolicy.__struct_fields__

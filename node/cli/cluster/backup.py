@@ -25,8 +25,9 @@ from collect_node.schema.backup import (
     TaskHistory,
 )
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, sanitize_text
+from node.cli.inputs import ask_confirmation
 from node.cli.output import format_pairs, print_items, print_warning
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, ask_confirmation, call_mesh
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh
 from node.clock import read_wall_ms
 
 if TYPE_CHECKING:

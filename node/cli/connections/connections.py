@@ -27,20 +27,10 @@ from collect_node.schema.connections import (
 from node.cli import local_connections as local
 from node.cli.access.secrets import Nodes, print_node_results, split_node_names
 from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitize_text
+from node.cli.inputs import load_node_config, parse_value
 from node.cli.output import print_items, print_result, print_warning
 from node.cli.passwords import name_password_sources, prompt_password
-from node.cli.session import (
-    DEFAULT_ENDPOINT,
-    Endpoint,
-    Flag,
-    Output,
-    RepeatedOption,
-    Yes,
-    call_mesh,
-    load_node_config,
-    parse_value,
-    send_confirmed,
-)
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, Yes, call_mesh, send_confirmed
 from node.cli.text_files import read_text_file
 from node.spec.problems import redact_value
 from plugins.files.stores.schemes import get_store_option

@@ -18,9 +18,9 @@ from node.cli.copy.files import detect_database_format, detect_lake_format, dete
 from node.cli.copy.functions import add_functions
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
+from node.cli.inputs import parse_value
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
-from node.cli.session import parse_value
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address

@@ -1,14 +1,11 @@
 """`collect copy`: its options. The other modules are imported only when it runs."""
 
-import time
 from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from collect_node.schema.copy import CopyResult
 from node.cli.failures import OK, UsageError
-from node.cli.output import print_result
 from node.cli.session import Flag, RepeatedOption, Yes
 
 Address = Annotated[str, Parameter(allow_leading_hyphen=True, show_default=False)]
@@ -74,11 +71,8 @@ def copy_data(
         raise UsageError("--reload keeps the rows that --full-refresh drops; leave out one of them")
     if reload and accept_new:
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
-    started = time.monotonic()
-    result = CopyResult(state="failed")
-    from node.cli.copy import report, session
+    from node.cli.copy import session
     from node.cli.copy.arguments import CopyArguments
-    from node.tuning import freeze_loaded_objects
 
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
@@ -91,13 +85,6 @@ def copy_data(
         return OK
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
-    code = session.run_copies(
-        arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload
+    return session.run_copy_command(
+        arguments, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload, output=output
     )
-    result.seconds = round(time.monotonic() - started, 3)
-    if output == "json":
-        print_result(result, [], "json")
-    if output == "table" or result.error:
-        report.print_summary(result)
-    freeze_loaded_objects()  # collecting them would take a fifth of the time of a small copy
-    return code

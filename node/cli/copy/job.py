@@ -21,8 +21,8 @@ from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
 from node.cli.failures import UsageError
+from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
-from node.cli.session import load_node_config
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs

@@ -6,12 +6,12 @@ import dataclasses
 import errno
 import fcntl
 import functools
-import logging
 import os
 import shutil
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 
@@ -33,24 +33,54 @@ from node.cli.copy.arguments import (
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
+from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import list_mesh_steps, relate_paths
 from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
+from node.cli.inputs import confirm_losses
+from node.cli.output import print_result
 from node.cli.passwords import describe_password_sources, prompt_password
-from node.cli.session import confirm_losses
 from node.cli.spec_files import read_specs
 from node.files import CannotStart, OutdatedDirectory
+from node.logs import keep_only_critical_logs
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
-from node.tuning import hide_module, tune_arrow
+from node.tuning import freeze_loaded_objects, tune_arrow
 from plugins.caller import CALLER
 from plugins.caller.registry import build_registry
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
 
 MAX_PROMPTS = 3
+
+
+def run_plain_copy(source: str, sink: str) -> int:
+    """Run `collect copy` without options, and return the exit code."""
+    return run_copy_command(CopyArguments(source=source, sink=sink))
+
+
+def run_copy_command(
+    arguments: CopyArguments,
+    *,
+    yes: bool = False,
+    full_refresh: bool = False,
+    reload: bool = False,
+    accept_new: bool = False,
+    output: str = "table",
+) -> int:
+    """Copy, print the result, and return the exit code."""
+    started = time.monotonic()
+    result = CopyResult(state="failed")
+    code = run_copies(arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload)
+    result.seconds = round(time.monotonic() - started, 3)
+    if output == "json":
+        print_result(result, [], "json")
+    if output == "table" or result.error:
+        print_summary(result)
+    freeze_loaded_objects()  # collecting them would take a fifth of the time of a small copy
+    return code
 
 
 def run_copies(
@@ -64,12 +94,6 @@ def run_copies(
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
-    with hide_module("rich"):  # structlog would load it for coloured tracebacks, which takes 50 ms
-        import structlog
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
-        logger_factory=structlog.WriteLoggerFactory(sys.stderr),
-    )
     options = CopyOptions(
         confirm=functools.partial(_confirm_replacement, yes=yes),
         full_refresh=full_refresh,
@@ -79,7 +103,7 @@ def run_copies(
     )
     code = OK
     try:
-        with _translate_errors(), _create_scratch_folder() as scratch:
+        with keep_only_critical_logs(), _translate_errors(), _create_scratch_folder() as scratch:
             (_copy_addresses if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
     except CommandError as error:
         message = "\n".join(translate_message(line, has_file=not arguments.sink) for line in str(error).split("\n"))

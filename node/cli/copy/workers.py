@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from node.cli.copy.job import CopyJob
 from node.execution.workers.spawning import start_spare_worker, stop_spare_workers
+from node.spec.addresses import get_scheme
 from node.tuning import claim_fork, freeze_loaded_objects
 from plugins.registry import Registry
 
@@ -27,7 +28,9 @@ def start_workers(job: CopyJob, registry: Registry) -> Iterator[None]:
     """
     try:
         if claim_fork() and registry.has_loaded_only_own_plugins():
-            _fork_workers(min(job.task.spec.limits.shards or MAX_FORKED_WORKERS, os.cpu_count() or 1))
+            _fork_workers(
+                min(job.task.spec.limits.shards or MAX_FORKED_WORKERS, os.cpu_count() or 1), _list_modules(job)
+            )
         else:
             start_spare_worker()
         yield
@@ -35,19 +38,32 @@ def start_workers(job: CopyJob, registry: Registry) -> Iterator[None]:
         stop_spare_workers()
 
 
-def _fork_workers(count: int) -> None:
+def _list_modules(job: CopyJob) -> list[str]:
+    """List the slow imports that the job's workers will need. All need pyarrow, unless their rows pass undecoded."""
+    spec = job.task.spec
+    is_postgresql = [get_scheme(str(end.get("url"))) in ("postgresql", "postgres") for end in (spec.source, *spec.sink)]
+    modules = ["asyncpg"] if any(is_postgresql) else []
+    if spec.transform or not all(is_postgresql):
+        modules.append("collect_node.plugin.arrow")
+    if any(sink["plugin"] == "parquet" for sink in spec.sink):
+        modules.append("plugins.files.formats.parquet_tables")
+    return modules
+
+
+def _fork_workers(count: int, modules: list[str]) -> None:
     from node.execution.workers.worker import run_worker
 
     freeze_loaded_objects()  # a garbage collection in a worker would copy every page that holds one
     for number in range(min(count, MAX_FORKED_WORKERS)):
-        prepare = functools.partial(_preload_modules, delay=PRELOAD_DELAY if number else 0)
+        prepare = functools.partial(_preload_modules, modules=modules, delay=PRELOAD_DELAY if number else 0)
         start_spare_worker(functools.partial(run_worker, prepare=prepare))
 
 
-def _preload_modules(connection: socket.socket, *, delay: float) -> None:
-    """Import pyarrow, which nearly every job needs: after `delay` seconds, or as soon as the node speaks."""
+def _preload_modules(connection: socket.socket, *, modules: list[str], delay: float) -> None:
+    """Import the modules after `delay` seconds, or as soon as the node speaks."""
     with selectors.DefaultSelector() as selector:
         selector.register(connection, selectors.EVENT_READ)
         selector.select(delay)
     with contextlib.suppress(ImportError):  # a job that needs it reports the error
-        importlib.import_module("collect_node.plugin.arrow")
+        for module in modules:
+            importlib.import_module(module)

@@ -17,7 +17,7 @@ from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.copy.messages import translate_message
 from node.cli.failures import UsageError
-from node.cli.session import confirm_losses
+from node.cli.inputs import confirm_losses
 from node.cli.tasks.trial import open_job
 from node.core import user_facts
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey

@@ -13,6 +13,7 @@ from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.plurals import format_count
 from collect_node.schema.diff import DiffResult, RowDifference, StreamDiff, describe_stream_diff
 from node.cli.failures import UsageError, choose_exit_code, format_json, sanitize_text
+from node.cli.inputs import parse_value
 from node.cli.output import print_result, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -24,7 +25,6 @@ from node.cli.session import (
     Tenant,
     Yes,
     call_mesh,
-    parse_value,
     send_confirmed,
 )
 

@@ -14,6 +14,7 @@ from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
 from collect_node.site_status import format_summary
 from node.cli.failures import CommandError, UsageError, build_refusal_error, sanitize_text
+from node.cli.inputs import confirm_losses, parse_value
 from node.cli.output import format_changes, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -24,8 +25,6 @@ from node.cli.session import (
     Tenant,
     Yes,
     call_mesh,
-    confirm_losses,
-    parse_value,
     report_refusals,
     send_confirmed,
 )

@@ -21,6 +21,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, is_selected
 from collect_node.site_status import format_names
 from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
+from node.cli.inputs import ask_confirmation
 from node.cli.output import OutputFormat, format_table, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -31,7 +32,6 @@ from node.cli.session import (
     Output,
     RepeatedOption,
     Yes,
-    ask_confirmation,
     call_mesh,
     parse_duration_flag,
     report_refusals,

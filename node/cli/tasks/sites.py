@@ -20,6 +20,7 @@ from collect_node.site_status import (
     summarize_sites,
 )
 from node.cli.failures import CommandError, UsageError, sanitize_text
+from node.cli.inputs import ask_confirmation
 from node.cli.output import (
     OutputFormat,
     format_pairs,
@@ -37,7 +38,6 @@ from node.cli.session import (
     Output,
     RepeatedOption,
     Yes,
-    ask_confirmation,
     call_mesh,
     complete_site_name,
     complete_task_name,

@@ -13,18 +13,9 @@ from collect_node import AsyncClient
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.failures import CommandError, UsageError
+from node.cli.inputs import ask_confirmation, parse_value
 from node.cli.output import print_result
-from node.cli.session import (
-    DEFAULT_ENDPOINT,
-    Endpoint,
-    Ref,
-    Tenant,
-    Yes,
-    ask_confirmation,
-    call_mesh,
-    parse_value,
-    send_confirmed,
-)
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, Yes, call_mesh, send_confirmed
 from node.cli.tasks.sites import require_local_runs
 
 

@@ -14,6 +14,7 @@ from collect_node import AsyncClient
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
+from node.cli.inputs import ask_confirmation
 from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -21,7 +22,6 @@ from node.cli.session import (
     Flag,
     Output,
     Yes,
-    ask_confirmation,
     call_mesh,
     combine_exit_codes,
     report_refusals,

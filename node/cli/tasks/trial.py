@@ -12,9 +12,10 @@ import msgspec
 from cyclopts import Parameter
 
 from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
+from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
 from node.cli.output import format_pairs, format_table, print_result, print_warning
-from node.cli.session import Output, load_node_config
+from node.cli.session import Output
 from node.cli.spec_files import read_specs
 from node.cli.tasks.show import format_streams
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
+from node.logs import get_logger
 from state.storage.durable import sync_folder
 
 if TYPE_CHECKING:
@@ -174,8 +175,6 @@ def _repair_marker(marker: Path, root_id: str) -> str:
         file.seek(0)
         file.truncate()
         _write_root_id(file, root_id)
-    from structlog import get_logger  # slow to import, and a worker logs nothing else
-
     log = get_logger(__name__)
     log.warning("the marker of a shared root was empty or damaged, and has been repaired", file=str(marker))
     return root_id

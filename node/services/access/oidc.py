@@ -16,13 +16,13 @@ from urllib.parse import quote
 
 import aiohttp
 import msgspec
-from structlog import get_logger
 from yarl import URL
 
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.settings import MeshSettings
 from node.spec.model import RequestBody

@@ -7,13 +7,13 @@ from typing import Annotated
 
 from aiohttp import web
 from msgspec.structs import replace
-from structlog import get_logger
 
 from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginOffer, LoginStart
 from collect_node.schema.tasks import Problem
 from node.api.context import CALLER, Caller
 from node.api.route import get, post
 from node.api.signature import Param
+from node.logs import get_logger
 from node.problems import Refused
 from node.service import Service, ServiceHost
 from node.services.access.oidc import PROVIDER, OidcClient

@@ -6,7 +6,6 @@ from typing import Annotated, Literal
 import msgspec
 from aiohttp import web
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.access import AccessToken, CreatedAccessToken, Role
 from collect_node.schema.spec import Name
@@ -15,6 +14,7 @@ from node.api.context import Caller, record_change
 from node.api.response import Reply
 from node.api.route import delete, get, post
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.problems import build_not_found, build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
-from structlog import get_logger
 
 from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSetup, AlertStatus, ReceiverTest
 from collect_node.schema.cluster import Concern
@@ -15,6 +14,7 @@ from gossip.identity import NodeId
 from node.api.route import get, post
 from node.calls import Call, ListConcerns, ListSites, handles
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.problems import Refused, build_not_found
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

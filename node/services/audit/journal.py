@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 from aiohttp import web
-from structlog import get_logger
 
 from collect_node.schema.access import AuditEntry
 from collect_node.schema.sites import SITE_PATH
@@ -24,6 +23,7 @@ from node.api.route import get_route
 from node.calls import Call, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 from node.services.audit.chain import AuditChain, LogTampered
 from node.spec.credentials import is_credential
 from node.spec.problems import MASK, escape_pointer

@@ -9,7 +9,6 @@ from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.access import AuditCheck, AuditPage
 from node.api.context import Caller
@@ -20,6 +19,7 @@ from node.api.signature import Param
 from node.calls import Call, ExpireAuditEntries, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost

@@ -7,13 +7,12 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
-from structlog import get_logger
-
 from collect_node.schema.backup import BackupStatus, DrillResult, SettingsBackup
 from node.api.route import get, post
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
+from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment

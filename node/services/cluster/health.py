@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
@@ -18,6 +17,7 @@ from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import format_timestamp
 from node.error_summary import normalize_error
+from node.logs import get_logger
 from node.service import ServiceHost
 from sharding.slots import make_slot
 from state.replication.copies import MissingCopies

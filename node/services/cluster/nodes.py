@@ -8,8 +8,6 @@ survives restarts.
 import asyncio
 from pathlib import Path
 
-from structlog import get_logger
-
 from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
 from gossip.member import LIVE, MemberState
@@ -18,6 +16,7 @@ from node.api.route import delete, post
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.core.machine import Core
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -6,11 +6,10 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from structlog import get_logger
-
 from collect_node.plugin import CollectError
 from node.calls import MirrorFindings, VerifyMirror, handles
 from node.config.stores import MIRRORS
+from node.logs import get_logger
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.external_stores.mirror import STORE_TIMEOUT, Mirror

@@ -6,7 +6,6 @@ from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import DeletionReport
@@ -14,6 +13,7 @@ from node.api.context import record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
 from node.calls import CheckRetentionRules, handles
+from node.logs import get_logger
 from node.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.retention.rules import RULES, RUNS

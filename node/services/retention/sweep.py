@@ -10,7 +10,6 @@ from fnmatch import fnmatchcase
 from itertools import chain
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.plugin import Erasure, Source
 from collect_node.plugin.exact_json import to_text
@@ -24,6 +23,7 @@ from node.core.change_view import is_cancelled
 from node.core.counts import find_batch_end
 from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, format_timestamp
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost

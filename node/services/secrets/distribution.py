@@ -15,7 +15,6 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
@@ -26,6 +25,7 @@ from node.clock import read_boottime, read_wall_ms
 from node.config.setting import TENANTS
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.secrets import UNSHARED_FOLDER, is_valid_secret_name
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion

@@ -8,7 +8,6 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 import msgspec
 from aiohttp import web
 from msgspec import Meta
-from structlog import get_logger
 
 from collect_node.schema.cluster import NodeRevision, SettingList, SettingRevision, SettingValue
 from gossip.member import MemberState
@@ -20,6 +19,7 @@ from node.api.signature import From, Param
 from node.calls import Call, CheckRetentionRules, handles
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.host.plugin_calls import ReadPluginSetting
+from node.logs import get_logger
 from node.problems import build_validation_error
 from node.security.revisions import UNSET, Revision, find_revision_conflicts
 from node.service import Metric, Service, ServiceHost

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.plurals import format_count
 from collect_node.schema.sites import (
@@ -32,6 +31,7 @@ from collect_node.schema.sites import (
 )
 from node.calls import CountUndelivered, NoteAssignedAlert, handles
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.problems import Refused
 from node.security.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
 from node.service import ServiceHost

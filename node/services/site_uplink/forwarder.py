@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
-from structlog import get_logger
 
 from collect_node.plugin import Source
 from collect_node.schema.sites import Assignment, Backlog
 from node.calls import handles
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.execution.host.plugin_calls import StoreDeadLetters
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.remote import buffer_calls as calls
 from node.remote import deliveries as wire

@@ -3,8 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 
-from structlog import get_logger
-
+from node.logs import get_logger
 from node.security.site_tokens import build_client_context
 from node.service import Service, ServiceHost
 from node.services.site_uplink.agent import UpstreamAgent

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 from msgspec.structs import replace
-from structlog import get_logger
 
 from collect_node.plugin import Source
 from collect_node.schema.sites import Assignment, TaskReport
@@ -25,6 +24,7 @@ from collect_node.schema.tasks import ErrorEntry, Task
 from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks
 from node.clock import read_boottime
 from node.core.user_facts import split_submit
+from node.logs import get_logger
 from node.problems import Refused
 from node.remote.traits import build_buffer_table
 from node.service import ServiceHost

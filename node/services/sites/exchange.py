@@ -14,7 +14,6 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 from msgspec.structs import replace
-from structlog import get_logger
 
 from collect_node.schema.sites import (
     ENROLL_PATH,
@@ -29,6 +28,7 @@ from node.api.request import read_body
 from node.api.route import post
 from node.calls import RecordAuditEntry
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.security.site_tokens import hash_credential
 from node.service import ServiceHost

@@ -20,12 +20,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from structlog import get_logger
 
 from node.address import choose_advertised_address, join_address
 from node.api.certificate import Certificate, load_tls
 from node.api.server import HttpServer
 from node.config.values import SITES_PORT
+from node.logs import get_logger
 from node.security.site_tokens import begin_certificate
 from node.service import ServiceHost
 from node.services.sites.records import Authorities, Authority, SiteRecord, SiteRecords

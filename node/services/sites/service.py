@@ -5,11 +5,11 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from aiohttp import web
-from structlog import get_logger
 
 from collect_node.schema.sites import SITE_PATH
 from node.api.app import create_app
 from node.clock import read_boottime
+from node.logs import get_logger
 from node.problems import Refused, build_not_found
 from node.service import Metric, Service, ServiceHost
 from node.services.sites.catalog import TaskCatalog

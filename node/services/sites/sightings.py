@@ -13,12 +13,12 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.schema.sites import SiteReport
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.calls import Call, handles
+from node.logs import get_logger
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

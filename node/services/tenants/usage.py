@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
-from structlog import get_logger
 
 from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
 from node.calls import Call, handles
+from node.logs import get_logger
 from node.runtime.quotas import DAY
 from node.service import ServiceHost
 from node.spec.tenant_grants import DEFAULT, get_tenant_folder, parse_secret_owner, qualify_tenant

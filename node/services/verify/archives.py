@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypedDict
 
 import msgspec
-from structlog import get_logger
 
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.machine import Core
+from node.logs import get_logger
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.driver import CoreDriver

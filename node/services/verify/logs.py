@@ -15,9 +15,8 @@ import time
 from collections.abc import Callable
 from typing import TypedDict
 
-from structlog import get_logger
-
 from node.calls import Call, handles
+from node.logs import get_logger
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import DamagedEnvelope, DamagedRange
 from state import envelope

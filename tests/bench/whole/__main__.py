@@ -19,17 +19,27 @@ from tests.bench.whole.jobs import JOBS, MAIN_JOBS, Commands, MissingToolError
 from tests.bench.whole.lab import Lab, Measurement
 from tests.servers import ROOT
 
+MIN_SECONDS = 8
+SHORT_JOB_ROUNDS = 5
+"""A short job is repeated for that long, up to this many rounds. Its first round compiles and loads the libraries."""
+
 
 def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
     ours: list[Measurement] = []
     native: list[Measurement] = []
     time.sleep(CLOSED_SECONDS)  # we would wait for a file that has only just been written
-    for _ in range(rounds):
+    started_at = time.monotonic()
+    while len(ours) < rounds or (len(ours) < SHORT_JOB_ROUNDS and time.monotonic() - started_at < MIN_SECONDS):
         for command, measurements in ((commands.ours, ours), (commands.native, native)):
             measurements.append(lab.measure(command))
             if not commands.is_equal():
                 raise SystemExit(f"the copy differs from its source: {command[:300]}")
     return report.Result(min(ours), min(native))
+
+
+def _is_quiet() -> bool:
+    """Look a few times, because the kernel may still be writing what an installation or a server has left."""
+    return any(rates.is_quiet() for _ in range(5))
 
 
 def main() -> int:
@@ -46,7 +56,9 @@ def main() -> int:
     names = flags.jobs.replace("main", ",".join(MAIN_JOBS)).split(",") if flags.jobs else [*JOBS]
     if unknown := set(names) - set(JOBS):
         parser.error(f"unknown jobs: {', '.join(unknown)}")
-    was_quiet = bool(flags.jobs) or rates.is_quiet()
+    was_quiet = bool(flags.jobs) or _is_quiet()
+    if not was_quiet:
+        print("Other programs are busy. The pages will say so.", flush=True)
     for package in ("collect_node", *INTERNAL_PACKAGES):  # as pip does when it installs them
         compileall.compile_dir(ROOT / package, quiet=1)
     results = {}
@@ -60,7 +72,7 @@ def main() -> int:
                 print(report.format_line(name, results[name]), flush=True)
     is_complete = results.keys() == set(names)
     if is_complete and not flags.jobs:
-        remark = "" if was_quiet and rates.is_quiet() else "; other programs were busy"
+        remark = "" if was_quiet and _is_quiet() else "; other programs were busy"
         report.write_pages(results, rates.describe_machine() + remark)
     limits = list(report.list_limits(results))
     print("", *limits, sep="\n")

@@ -19,7 +19,10 @@ from tests.node.cli.copy.conftest import COMMAND, read_result
 
 MAX_MODULES = 950
 """Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""
-UNUSED_PACKAGES = {"aiohttp", "cryptography", "dns", "duckdb", "prometheus_client", "rich", "yaml", "zeroconf"}
+UNUSED_PACKAGES = {
+    "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
+    "zeroconf",
+}  # fmt: skip
 UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.services.sites")
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux")
@@ -35,7 +38,7 @@ def test_a_tiny_copy_imports_few_modules_and_each_once(tmp_path: Path) -> None:
     imports = Counter(line.rpartition("|")[2].strip() for line in lines if line.startswith("import time:"))
     assert pq.read_table("out.parquet").to_pylist() == [{"id": 1, "name": "a"}]
     assert imports["msgspec"] == imports["pyarrow.lib"] == imports["node.execution.jobs.job"] == 1
-    assert not {name.partition(".")[0] for name in imports if name != "rich"} & UNUSED_PACKAGES
+    assert not {name.partition(".")[0] for name in imports} & UNUSED_PACKAGES
     assert not [name for name in imports if name.startswith(UNUSED_PARTS)]
     assert imports.total() <= MAX_MODULES
 
