@@ -231,6 +231,14 @@ class AltersMirrors(Capability):
         """
 
 
+class ListsCopies(Capability):
+    """A sink with `{stream}` in the name of its table knows which tables a task has written."""
+
+    @abstractmethod
+    async def list_copies(self, task: str) -> Sequence[str]:
+        """List the names of the tables with one statement. Some may have been dropped or taken over since."""
+
+
 class OmitsTables(Capability):
     """A source of several tables leaves some out. The results map names to reasons, and respect `exclude`."""
 
@@ -245,5 +253,5 @@ class OmitsTables(Capability):
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
-    ReadsDefinitions,
+    ReadsDefinitions, ListsCopies,
 )  # fmt: skip

@@ -47,10 +47,14 @@ class DatabaseObject(NamedTuple):
 
 
 class Definitions(msgspec.Struct):
-    """The `columns` of each table, and the other `objects`. Tables are named as the streams of a source are."""
+    """The `columns` of each table, and the other `objects`. Tables are named as the streams of a source are.
+
+    `unlisted`: kinds of objects that the catalogue may hide from this user -> the privilege that shows them.
+    """
 
     columns: dict[str, list[Field]] = {}
     objects: list[DatabaseObject] = []
+    unlisted: dict[str, str] = {}
 
 
 class CopiedPlace(NamedTuple):
@@ -66,10 +70,12 @@ class CopiedPlace(NamedTuple):
 
 
 class Differences(msgspec.Struct):
-    """See `left_out` and `replaced_types` of `CopyResult`."""
+    """See the fields of the same names in `CopyResult`."""
 
     left_out: dict[str, list[str]] = {}
     replaced_types: dict[str, list[str]] = {}
+    unlisted: dict[str, str] = {}
+    stale_tables: list[str] = []
 
 
 def compare_definitions(source: Definitions, sink: Definitions, copied: Mapping[str, CopiedPlace]) -> Differences:

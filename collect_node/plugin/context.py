@@ -221,6 +221,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             this site alone. Whatever the sink replaces, deletes or counts, it must leave the other sites out.
         connection_url: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
         read_only: For a source at a site: the options come from the main mesh, which must not change anything here.
+        has_sibling_streams: For a sink: it stores one of several tables, each of which the source reads on its own.
 
     """
 
@@ -258,4 +259,5 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
     site: str = ""
     read_only: bool = False
+    has_sibling_streams: bool = False
     connection_url: str = ""

@@ -41,6 +41,9 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `left_out`: the objects of the source database that the destination lacks, by kind, such as
       `{"view": ["totals"], "index": ["users(name)"]}`.
     - `replaced_types`: the columns that are stored as another type, such as `{"citext as text": ["users.handle"]}`.
+    - `unlisted`: the kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has
+      the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
+    - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
     - `resumed`: the call has continued an interrupted copy.
     - `overlaps`: `rows` may include rows that an earlier call has copied. An incremental copy into a database reads
       the rows with the last cursor value again.
@@ -58,6 +61,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
     changed_values: dict[str, int] = {}
     left_out: dict[str, list[str]] = {}
     replaced_types: dict[str, list[str]] = {}
+    unlisted: dict[str, str] = {}
+    stale_tables: list[str] = []
     warnings: list[str] = []
     resumed: bool = False
     error: CopyFailure | None = None

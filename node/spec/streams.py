@@ -24,6 +24,7 @@ from plugins.registry import PluginRegistry, Registry
 from plugins.table_names import ALL_SCHEMAS, matches_name
 from state.facts import SinkSettings, StreamPlan
 
+REPEATED_ROWS = "each run appends all its rows again"
 PLACEHOLDER = "{stream}"
 MAX_PATH_NAME_BYTES = 200
 """Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
@@ -174,7 +175,7 @@ def choose_stream_settings(
         modes = [
             mode or "append" * ("replace" not in sink.modes) for mode, (sink, _) in zip(modes, tables, strict=True)
         ]
-        warnings += ["each run appends all its rows again"] * ("append" in modes)
+        warnings += [REPEATED_ROWS] * ("append" in modes)
     sinks = [
         SinkSettings(mode, key if mode == "upsert" or (table.get("key") and not field) else [])
         for mode, key, (_, table) in zip(modes, keys, tables, strict=True)

@@ -1,5 +1,9 @@
 """Reads the columns and the other objects of all tables, with one statement for each view of `information_schema`."""
 
+import re
+from collections.abc import Iterable
+from typing import Any
+
 from plugins.definitions import Definitions
 from plugins.mysql import types
 from plugins.sql.catalog import build_definitions
@@ -14,7 +18,7 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
         where += f" AND {table_column} = {PLACEHOLDER}" if table else ""
         statement = f"SELECT {columns} FROM information_schema.{view} WHERE {where} {rest}"  # noqa: S608 -- constants
         rows = await db.fetch_rows(statement, schema, *filter(None, [table]))
-        return [[part.decode() if isinstance(part, bytes) else part for part in row] for row in rows]
+        return [[*map(_decode_text, row)] for row in rows]
 
     documents = {tuple(row) for row in await select_rows(*_JSON_COLUMNS)} if is_mariadb else set()
     rows = list[Row]()
@@ -25,8 +29,61 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
         rows += [] if (name, constraint) in documents else [("check constraint", name, "", "")]
     for query in _OTHER_OBJECTS:
         rows += await select_rows(*query)
-    return build_definitions(rows, types.SYSTEM, types.from_native_type)
+    definitions = build_definitions(rows, types.SYSTEM, types.from_native_type)
+    definitions.unlisted = await _find_hidden_kinds(db, schema, [*definitions.columns], is_mariadb=is_mariadb)
+    return definitions
 
+
+async def _find_hidden_kinds(
+    db: Database, schema: str | None, tables: Iterable[str], *, is_mariadb: bool
+) -> dict[str, str]:
+    """Use SHOW GRANTS: unlike `information_schema`, it includes the privileges of the active roles."""
+    schema = schema or _decode_text((await db.fetch_rows("SELECT DATABASE()"))[0][0]) or ""
+    grants = [_decode_text(grant) for (grant,) in await db.fetch_rows("SHOW GRANTS")]
+    # The catalogue of MySQL ignores the wildcards in a role's grants, and SHOW GRANTS does not say whose a grant is.
+    has_wildcards = is_mariadb or all(" ON " in grant for grant in grants)
+    privileges = _collect_privileges(grants, schema, has_wildcards=has_wildcards)
+    everywhere = privileges.get("*", set())
+    hidden = {}
+    if not all({"TRIGGER", "ALL PRIVILEGES"} & (everywhere | privileges.get(table, set())) for table in tables):
+        hidden["trigger"] = "TRIGGER"
+    if not everywhere & {"EXECUTE", "ALTER ROUTINE", "CREATE ROUTINE", "SHOW_ROUTINE", "ALL PRIVILEGES"}:
+        hidden["function"] = "EXECUTE"
+    return hidden
+
+
+def _collect_privileges(grants: Iterable[str], schema: str, *, has_wildcards: bool) -> dict[str, set[str]]:
+    """Return the privileges on each table of a database. The table "*" has those on the whole database."""
+    privileges: dict[str, set[str]] = {}
+    for verb, listed, database, table in (match.groups() for match in map(_GRANT.match, grants) if match):
+        pattern = _unquote_name(database)
+        if database == "*" or pattern == schema or (has_wildcards and _matches_database(pattern, schema)):
+            held = privileges.setdefault(_unquote_name(table), set())
+            named = {privilege.strip() for privilege in listed.split(",")}
+            if verb == "GRANT":
+                held |= named
+            else:
+                held -= named
+    return privileges
+
+
+def _matches_database(pattern: str, name: str) -> bool:
+    """A grant may name databases with the wildcards of LIKE."""
+    parts = ({"%": ".*", "_": "."}.get(part) or re.escape(part[-1]) for part in re.findall(r"\\?.", pattern))
+    return re.fullmatch("".join(parts), name) is not None
+
+
+def _unquote_name(name: str) -> str:
+    quote = name[0]
+    return name[1:-1].replace(quote * 2, quote) if quote in '`"' else name
+
+
+def _decode_text(value: Any) -> Any:
+    return value.decode() if isinstance(value, bytes) else value
+
+
+_NAME = r"""(\*|`(?:[^`]|``)+`|"(?:[^"]|"")+"|\w+)"""
+_GRANT = re.compile(rf"(GRANT|REVOKE) (.+?) ON {_NAME}\.{_NAME} (?:TO|FROM) ")
 
 _OF_TABLE = ("table_schema", "table_name")
 _COLUMNS = (

@@ -552,7 +552,7 @@ class Postgresql(ServerDatabase):
             details = group_rows(await self.fetch_rows(_COLUMN_DETAILS, oids))
             indexes = group_rows(await self.fetch_rows(_INDEXES, oids))
             parents = {oid for (oid,) in await self.fetch_rows(_PARENT_TABLES, oids)}
-        user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if schema == ALL_SCHEMAS}
+        user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._settings.excludes_child_rows}
         user_rows |= {
             oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
             for place, oid, _, clause in relations

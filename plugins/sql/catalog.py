@@ -33,7 +33,9 @@ async def read_selected_definitions(
     if table is None:
         if schema != ALL_SCHEMAS:  # the tables of an extension are then copied like any other
             definitions.objects = [item for item in definitions.objects if item.kind != "extension table"]
-        return Definitions(definitions.columns, [item for item in definitions.objects if not is_excluded(item.table)])
+        definitions.objects = [item for item in definitions.objects if not is_excluded(item.table)]
+        return definitions
     columns = [column for columns in definitions.columns.values() for column in columns]
     parts = [item._replace(table=table) for item in definitions.objects if item.kind not in STANDALONE_KINDS]
-    return Definitions({table: columns} if columns else {}, parts)
+    unlisted = {kind: privilege for kind, privilege in definitions.unlisted.items() if kind not in STANDALONE_KINDS}
+    return Definitions({table: columns} if columns else {}, parts, unlisted)

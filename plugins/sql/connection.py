@@ -191,13 +191,14 @@ async def connect_database(
         replication=replication,
         alert=context.alert if url.path else None,
         allow_hidden_rows=allow_hidden_rows or bool(target) or options.accepts_hidden_rows,
+        excludes_child_rows=context.has_sibling_streams,
     )
     if not (pooled and url.host and isinstance(db := settings.create_database(), ServerDatabase)):
         return await _open_connection(settings, context.network)
     connect = functools.partial(_open_connection, settings, context.network)
     if context.shared is None:
         return await connect()
-    key = (ConnectionPool, context.network, replace(settings, target=""), bool(target))
+    key = (ConnectionPool, context.network, replace(settings, target="", excludes_child_rows=False), bool(target))
     if key not in context.shared:
         context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target))
     return await db.use_pool(context.shared[key])

@@ -168,7 +168,7 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
     user_rows: str = ""
-    """The condition that leaves out the rows of child tables, and an extension's own rows. Only with `ALL_SCHEMAS`."""
+    """The condition that leaves out an extension's own rows with `ALL_SCHEMAS`; see also `excludes_child_rows`."""
 
     @property
     def primary_key(self) -> tuple[str, ...]:

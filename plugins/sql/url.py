@@ -238,6 +238,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `route`: the SSH tunnel and the TLS files of a named connection.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     `allow_hidden_rows`: row-level security may hide rows; see `plugins.row_security`.
+    `excludes_child_rows`: the rows of tables that inherit from a sink's table are not its own; they have their copies.
     """
 
     url: DatabaseUrl
@@ -251,6 +252,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     replication: bool = False
     alert: RaiseAlert | None = None
     allow_hidden_rows: bool = False
+    excludes_child_rows: bool = False
 
     def __post_init__(self) -> None:
         tls = choose_tls_mode(self.tls, self.url.tls)

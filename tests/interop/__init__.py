@@ -4,6 +4,7 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
 
     check_databases  copies real databases into five kinds of sinks, and into their own empty schemas
     check_migrations follows Wagtail through all its migrations, and counts the tables that are loaded again
+    check_sqlalchemy writes JSON into MySQL through SQLAlchemy
     databases        creates these databases as their applications do
     downloads        fetches Debian packages and PyPI applications, once
     oracle           reads a source and its copy with each system's own driver, and compares all values

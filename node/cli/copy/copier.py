@@ -45,7 +45,7 @@ from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_resul
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
-from node.spec.streams import bind_transform, list_all_transforms
+from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions
 from plugins.registry import Registry
@@ -119,6 +119,7 @@ class Copier:
         self._keeps_state = True
         self._is_abandoned = False
         self._run = ""
+        self._shown_warnings: dict[str, list[str] | None] = {}
 
     async def copy(self) -> None:
         """Raises CopyFailed, Refused, CannotStart and OSError. If it is cancelled, the next call continues."""
@@ -144,6 +145,7 @@ class Copier:
         if self._job.spool and any(self._job.spool.glob("*.jsonl")):
             self.result.warnings.append(UNPRINTED_WARNING)
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
+        self._shown_warnings = self._list_shown_warnings()
         await self._prepare_run()
         had_state = self._keeps_state
         self._keeps_state = True
@@ -190,6 +192,25 @@ class Copier:
 
     def _list_sinks(self) -> list[InspectedSink]:
         return [sink for stream in self._streams for sink in stream.sinks]
+
+    def _list_shown_warnings(self) -> dict[str, list[str] | None]:
+        """Map each stream that an earlier call has copied to the warnings about its settings. None: they are unknown.
+
+        Those explain a choice that is the same in every run, so a job that runs from cron does not repeat them.
+        """
+        if self._options.full_refresh:
+            return {}
+        if (reader := self._node.find_task()) is not None:
+            task = describe_with_streams(reader)
+            ended = ("succeeded", "partial", "missing") if task.state in TERMINAL else ()
+            return {row.name: row.warnings for row in task.streams if row.state in ended}
+        request = self._node.request
+        return {
+            stream.name: None
+            for stream in self._streams
+            if not self._job.adds_records
+            and all(sink.identity and sink.identity.request == request for sink in stream.sinks)
+        }
 
     def _refuse_own_tables(self) -> None:
         """Raise UsageError if a table would be copied onto itself."""
@@ -407,7 +428,7 @@ class Copier:
     # ---- during and after the run
 
     def _create_display(self) -> ProgressBars:
-        return ProgressBars(self._streams, is_shown=self._options.shows_progress)
+        return ProgressBars(self._streams, is_shown=self._options.shows_progress, groups=self._node.groups)
 
     async def _wait_for_run(self) -> tuple[Task, str]:
         """Return the task when its run has ended, with the code of its error. The code is "" if there is none."""
@@ -465,6 +486,11 @@ class Copier:
             raise CopyFailed(reason or f"the copy was {task.state}", code)
         self._deliver_files(is_empty=self._check_empty_file(task))
         self._has_written_rows |= bool(task.run and task.run.records.written)
+        for row in task.streams:
+            shown = self._shown_warnings.get(row.name, [])
+            row.warnings = [
+                text for text in row.warnings if text == REPEATED_ROWS or (shown is not None and text not in shown)
+            ]
         add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
 
     async def _note_differences(self, task: Task) -> None:
@@ -485,6 +511,8 @@ class Copier:
         differences = OmissionsJob.read_result(report)
         is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
         self.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
+        self.result.unlisted = {} if is_export else differences.unlisted
+        self.result.stale_tables = differences.stale_tables
         self.result.replaced_types = differences.replaced_types
 
     def _check_empty_file(self, task: Task) -> bool:

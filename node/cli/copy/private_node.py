@@ -9,7 +9,7 @@ import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -28,11 +28,13 @@ from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.omissions import OmissionsJob
+from node.execution.jobs.small_streams import GROUP_EVENT
 from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
 from node.local_node import LocalNode
 from node.membership.bootstrap import StartDecision
 from node.problems import Refused
+from node.runtime.task_logs import TaskLogs
 from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.tasks.dead_letters import LetterWrites
@@ -93,6 +95,19 @@ class RunService(Service):
         return self._store.open_task(call.task).is_run_reading(call.run)
 
 
+class GroupCounts(TaskLogs):
+    """Keeps the number of small tables, and of their rows, that the plan of the current run has copied."""
+
+    tables = 0
+    rows = 0
+
+    def log_event(self, event: str, /, **fields: Any) -> None:
+        if event == GROUP_EVENT:
+            self.tables = fields["tables"]
+            self.rows = fields["rows"]
+        super().log_event(event, **fields)
+
+
 class PrivateNode(LocalNode):
     """Holds one task, and runs nothing before `start_scheduling`. `key`: the Idempotency-Key of the task's submit.
 
@@ -103,6 +118,8 @@ class PrivateNode(LocalNode):
 
     def __init__(self, config: Config, registry: Registry, task: CheckedSpec, key: str) -> None:
         super().__init__(config, services=(AlertCollector, RunService))
+        self.groups = GroupCounts()
+        self.task_logs = self.groups
         self._registry = registry
         self._task = task
         self._key = key

@@ -18,6 +18,7 @@ from plugins.table_names import ALL_SCHEMAS
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+    from node.cli.copy.private_node import GroupCounts
     from node.execution.jobs.inspection import InspectedStream
 
 MAX_REASONS = 3
@@ -29,18 +30,23 @@ MAX_BARS = 20
 
 
 class ProgressBars:
-    """One bar for each table, on standard error. The bars disappear when the block ends."""
+    """One bar for each table and one for all, on standard error. The bars disappear when the block ends."""
 
-    def __init__(self, streams: "Sequence[InspectedStream]", *, is_shown: bool) -> None:
+    def __init__(
+        self, streams: "Sequence[InspectedStream]", *, is_shown: bool, groups: "GroupCounts | None" = None
+    ) -> None:
         self._streams = streams
+        self._groups = groups
         self._progress = _create_progress() if is_shown else None
 
     def __enter__(self) -> Self:
         if (progress := self._progress) is not None:
+            is_few = len(self._streams) <= MAX_BARS
             self._bars = [
-                progress.add_task(sanitize_text(_name_stream(stream)), total=None, rows=0, note="")
+                progress.add_task(sanitize_text(_name_stream(stream)), total=None, rows=0, note="", visible=is_few)
                 for stream in self._streams
             ]
+            self._total_bar = progress.add_task("", total=len(self._streams), rows=0, note="", visible=False)
             progress.start()
         return self
 
@@ -62,6 +68,13 @@ class ProgressBars:
             note = f"retrying: {translate_message(retried)}" if retried and state == "running" else ""
             total = 1.0 if share else None
             self._progress.update(bar, total=total, completed=share or 0, rows=rows, note=note, visible=is_visible)
+        if len(self._streams) > 1 and self._groups is not None:
+            is_planned = any(status.state in ("pending", "running") for status in task.streams)
+            is_planned |= task.run.state in TERMINAL
+            ended = sum(status.state in TERMINAL for status in task.streams)
+            tables, rows = (ended, task.run.records.read) if is_planned else (self._groups.tables, self._groups.rows)
+            label = f"{tables:,} of {len(self._streams):,} tables"
+            self._progress.update(self._total_bar, description=label, completed=tables, rows=rows, visible=True)
         self._progress.refresh()
 
 
@@ -138,12 +151,22 @@ def add_run(
     result.warnings += [text for text in task.run.warnings if text not in result.warnings]
     result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
     result.warnings += [f"{status.name or only}: {text}" for status in task.streams for text in status.warnings]
-    reasons = Counter(letter.reason for letter in letters) if task.run.records.dead else Counter()
-    result.warnings += [f"{count:,} rejected: {reason}" for reason, count in reasons.most_common(MAX_REASONS)]
+    if task.run.records.dead:
+        result.warnings += _describe_rejections(letters, names_tables=bool(statuses))
     if letters and not task.run.records.dead:
         result.warnings.append(
             f"earlier calls have rejected {_count_rows(len(letters))}; see {result.dead_letters_file}"
         )
+
+
+def _describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
+    """Return one line for each of the most common reasons."""
+    lines = []
+    for reason, count in Counter(letter.reason for letter in letters).most_common(MAX_REASONS):
+        tables = sorted({letter.stream for letter in letters if letter.reason == reason})
+        place = f"{abbreviate_names(tables)}: " if names_tables else ""
+        lines.append(f"{place}{count:,} rejected: {reason}")
+    return lines
 
 
 def _count_rows(count: int) -> str:
@@ -151,7 +174,7 @@ def _count_rows(count: int) -> str:
 
 
 def describe_differences(result: CopyResult) -> list[str]:
-    """Return one line for the objects that were left out, and one for the replaced types. Neither is a warning."""
+    """Return the lines that say how the copy differs from its source besides rows. They are not warnings."""
     objects = []
     for kind in get_args(ObjectKind):
         if names := result.left_out.get(kind):
@@ -161,7 +184,15 @@ def describe_differences(result: CopyResult) -> list[str]:
             objects.append(f"{len(names):,} {kind}{plural * (len(names) != 1)}{examples}")
     changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
     lines = [f"Left out: {', '.join(objects)}"] if objects else []
-    return lines + ([f"Stored as another type: {abbreviate_names(changes, MAX_TYPES)}"] if changes else [])
+    if result.unlisted:
+        kinds = " and ".join(f"{kind}s" for kind in result.unlisted)
+        privileges = " and ".join(result.unlisted.values())
+        lines.append(f"Not copied, and could not be listed: any {kinds} (the source's user lacks {privileges})")
+    if changes:
+        lines.append(f"Stored as another type: {abbreviate_names(changes, MAX_TYPES)}")
+    if result.stale_tables:
+        lines.append(f"Gone from the source, but still in the copy: {abbreviate_names(result.stale_tables)}")
+    return lines
 
 
 def print_summary(result: CopyResult) -> None:

@@ -813,6 +813,7 @@ class JobPlugins:
             isolated=isolated,
             connection_url="" if connection is None else connection.info.url,
             read_only=self.job.tenant == UPSTREAM,
+            has_sibling_streams=bool(self.stream_name) or self.captures_changes,
             secrets=secrets,
             max_download=max_download if self.byte_quota is None else min(max_download, self.byte_quota),
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),

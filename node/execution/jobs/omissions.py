@@ -13,6 +13,7 @@ from typing import Any
 from collect_node.plugin import Source
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.stale_copies import find_stale_copies
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
 from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
@@ -72,16 +73,20 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
             raise result
         definitions.append(result)
     original = definitions[0]
+    names = {*call.copied, *original.columns, *(item.table for item in original.objects)}
     original.objects = [
         item
         for item in original.objects
         if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.spec, item.table).skip
     ]
-    total = Differences()
+    total = Differences(unlisted=original.unlisted)
     for index, stored in enumerate(definitions[1:]):
         differences = compare_definitions(original, stored, _locate_copies(plugins, call, index))
         _merge_names(total.left_out, differences.left_out)
         _merge_names(total.replaced_types, differences.replaced_types)
+        if "" not in call.copied and not source.captures_changes:
+            stale = await find_stale_copies(plugins, index, ends[index + 1], present=names, stored=stored.columns)
+            total.stale_tables = sorted({*total.stale_tables, *stale})
     return total
 
 

@@ -38,6 +38,8 @@ from state.facts import BoundNames, StreamProfile, Totals
 
 MIN_STREAMS = 5
 """With fewer streams, sharing statements saves less than it takes to start the job."""
+GROUP_EVENT = "small tables copied so far"
+"""Logged after each group, with the fields `tables` and `rows`. The mesh learns of them only when the plan is done."""
 
 
 def find_group_sink(plugins: JobPlugins) -> type[CommitsSmallRuns] | None:
@@ -106,6 +108,7 @@ class SmallStreamCopier:
         self._plugins = plugins
         self._hints = hints
         self._streams: dict[str, JobPlugins] = {}
+        self._rows = 0
         self.plans: dict[str, FixedPlan] = {}
         self.profiles: dict[str, StreamProfile] = {}
 
@@ -176,8 +179,11 @@ class SmallStreamCopier:
                 plan = msgspec.convert(stored, FixedPlan | None)
                 if plan is not None and is_copied(plan):
                     self.plans[name] = plan
+                    self._rows += len(group[name].batch.records)
                     self._record_profile(name, group[name])
                     check_copied_stream(self._plugins, plan, [group[name].shard])
+        task = self._plugins.job.key.task
+        self._plugins.process_host.log(GROUP_EVENT, tables=len(self.plans), rows=self._rows, task=task, verbose=True)
 
     async def _prepare_run(self, plugins: JobPlugins, stream: SmallStream, batch: Batch) -> SmallRun:
         """`batch`: the records of the stream after its transforms."""

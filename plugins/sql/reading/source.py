@@ -377,9 +377,14 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
         read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, table.schema))
         read_version = functools.partial(read_data_version, db, table)
-        async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
-            async for batch in batches:
-                yield batch
+        try:
+            async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
+                async for batch in batches:
+                    yield batch
+        except Permanent as error:
+            if error.code != "value" or table.table is None:
+                raise
+            raise Permanent(f"table {table.name}: {error.message}", code=error.code) from error
 
     async def read_rows(
         self, stream: str, selection: RowSelection, context: CollectContext

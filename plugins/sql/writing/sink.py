@@ -63,6 +63,7 @@ from plugins.capabilities import (
     CommitsSmallRuns,
     HasReferences,
     InspectedTable,
+    ListsCopies,
     ReadsDefinitions,
     References,
     RunsSql,
@@ -104,6 +105,7 @@ from plugins.sql.writing.state import (
     TARGETS,
     StateTables,
 )
+from plugins.sql.writing.table_states import StoredTargets
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter
@@ -179,6 +181,7 @@ class SqlSink(
     CommitsSmallRuns,
     AcceptsEncodedRows,
     ReadsDefinitions,
+    ListsCopies,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
@@ -425,6 +428,14 @@ class SqlSink(
         db = await connect_database(self.context)
         try:
             return await read_selected_definitions(db, self.options.schema, table)
+        finally:
+            await db.close()
+
+    async def list_copies(self, task: str) -> Sequence[str]:
+        db = await connect_database(self.context)
+        try:
+            async with db.transaction(read_only=True):
+                return await StoredTargets(db, await locate_state(db, self.options.schema), task).list_targets()
         finally:
             await db.close()
 

@@ -44,6 +44,13 @@ class StoredTargets:
     place: StatePlace
     task: str
 
+    async def list_targets(self) -> list[str]:
+        """List all targets of the task, whatever their state."""
+        if not await self.place.has_table(self.db, TARGETS):
+            return []
+        statement = f"SELECT target FROM {self.place.quote_table(self.db, TARGETS)} WHERE task = {PLACEHOLDER}"
+        return [target for (target,) in await self.db.fetch_rows(statement, self.task)]
+
     async def read_targets(self, names: Sequence[str], *, locks: bool) -> dict[str, StoredTarget]:
         """Return the targets that are new or settled. `locks`: no other run can open a settled one meanwhile."""
         ending = f" ORDER BY target{self.db.for_update}" if locks else ""

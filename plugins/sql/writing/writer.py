@@ -155,7 +155,14 @@ class ShardWriter(SinkPart):
         return writer
 
     def validate_batch(self, batch: Batch) -> int:
-        """Return the approximate size of the records. Raises RecordError if no table can hold one."""
+        """Return the approximate size of the records. Raises RecordError if no table can hold one.
+
+        Raises Permanent if a column of the source database has such a fault, because every record would be rejected.
+        """
+        for field in batch.schema.fields:
+            if field.native and not is_column_name(field.name):
+                remedy = "rename it in the source, or with `rename` of the transform `fields`"
+                raise Permanent(f"{field.name!r} is not a valid column name; {remedy}", code="column")
         if isinstance(batch.records, EncodedRows) and self._has_valid_fields(batch.schema):
             return batch.bytes
         return self.validate_records(decode_batch(batch).records)

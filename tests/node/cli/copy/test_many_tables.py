@@ -1,10 +1,13 @@
 """Databases with many small tables, which are copied in groups. PostgreSQL's own client is the judge."""
 
 import contextlib
+import os
+import pty
 import sqlite3
+import subprocess
 from pathlib import Path
 
-from tests.node.cli.copy.conftest import read_error, read_result, run_copy
+from tests.node.cli.copy.conftest import COMMAND, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
 MAX_STATEMENTS = 10
@@ -27,11 +30,12 @@ KINDS = """
     INSERT INTO extremes VALUES ('NaN', '-Infinity', 'infinity', '0044-03-15 BC', 'NaN', '101', 'a', '{{1,2},{3,4}}'),
         (5e-324, 0.1, '0001-01-01', now(), 1e100, NULL, '', '{}');
     CREATE TABLE texts AS SELECT unnest(ARRAY[NULL, '', '\\N', 'E''\\N''', '$1', E'\\b\\f\\r\\x01', '\\']) AS note;
+    CREATE TABLE bounds AS SELECT '[2:3]={1,2}'::int[] AS shifted;
     CREATE TABLE vertical AS SELECT E'a\\x0b' AS note;
     CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child () INHERITS (parent);
     INSERT INTO parent VALUES (1); INSERT INTO child VALUES (1), (2)
 """
-NAMES = ("empty", "keyless", "sales.orders", "app", "extremes", "texts", "vertical", "parent", "child")
+NAMES = ("empty", "keyless", "sales.orders", "app", "extremes", "texts", "bounds", "vertical", "parent", "child")
 DEFINITIONS = """
     SELECT attrelid::regclass::text, attnum, attname, format_type(atttypid, atttypmod), attnotnull,
            (SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p')
@@ -57,6 +61,7 @@ def test_a_group_leaves_what_shards_leave(postgresql: str) -> None:
     results = [read_result(shop, grouped), read_result(shop, single, *ONE_BY_ONE)]
     assert [run_psql(url, SHARED_COMMITS) for url in (grouped, single)] == [["1"], [str(len(NAMES))]]
     assert read_rows(grouped) == read_rows(shop)
+    assert results[0].changed_values == {}
     for query in (DEFINITIONS, STATE):
         assert run_psql(grouped, query) == run_psql(single, query)
     summaries = [([(table.name, table.rows) for table in result.tables], result.warnings) for result in results]
@@ -89,6 +94,35 @@ def test_a_group_masks_and_filters_rows_and_holds_back_new_columns(postgresql: s
     rows = run_psql(copy, "; ".join(f"TABLE t{number}" for number in range(6)))
     assert [row.partition("|")[0] for row in rows] == ["7", "8", "9"] * 6
     assert "example.org" not in "".join(rows)
+
+
+GATE = """
+    CREATE TABLE gate (is_open bool);
+    CREATE FUNCTION wait_at_gate() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+        WHILE 'public.t69' IN (SELECT object_identity FROM pg_event_trigger_ddl_commands())
+            AND NOT EXISTS (TABLE public.gate) LOOP PERFORM pg_sleep(0.05); END LOOP;
+    END $$;
+    CREATE EVENT TRIGGER gate ON ddl_command_end EXECUTE FUNCTION wait_at_gate()
+"""
+"""Holds up the second group."""
+
+
+def test_a_terminal_shows_each_group(postgresql: str) -> None:
+    shop = create_database(postgresql, "; ".join(f"CREATE TABLE t{n} AS SELECT 1 AS id" for n in range(10, 70)))
+    copy = create_database(postgresql, GATE)
+    terminal, child = pty.openpty()
+    with subprocess.Popen([*COMMAND, shop, copy], stdin=child, stderr=child, start_new_session=True) as process:
+        os.close(child)
+        try:
+            shown = b""
+            with contextlib.suppress(OSError):  # the command has ended
+                while b"50 of 60 tables" not in shown:
+                    shown += os.read(terminal, 4096)
+            assert b"50 of 60 tables" in shown, shown[:600] + shown[-600:]
+        finally:
+            process.kill()
+            os.close(terminal)
+            run_psql(copy, "INSERT INTO gate VALUES (true)")
 
 
 def count_statements(server: str, tables: int) -> list[int]:

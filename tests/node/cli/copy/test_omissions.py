@@ -14,7 +14,7 @@ import pytest
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.database import Database
 from plugins.sql.reading.source import SqlSource
-from tests.node.cli.copy.conftest import read_result, run_copy
+from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
@@ -171,7 +171,78 @@ def test_a_composite_type_with_other_fields_is_named(postgresql: str) -> None:
     }
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["mysql8", "mariadb"])
+def test_objects_that_mysql_hides_are_said_to_be_unlisted(system: str, request: pytest.FixtureRequest) -> None:
+    shop = ScratchDatabase(request.getfixturevalue(system))
+    database = shop.url.rpartition("/")[2]
+    reader = f"reader_{database[-12:]}"
+    shop.run(
+        "CREATE TABLE t (id int PRIMARY KEY)",
+        "CREATE TRIGGER touch BEFORE INSERT ON t FOR EACH ROW SET NEW.id = 1",
+        "CREATE PROCEDURE tidy() DELETE FROM t",
+        *(f"CREATE USER {reader}@'{host}'" for host in ("localhost", "127.0.0.1")),
+        *(f"GRANT SELECT ON {database}.* TO {reader}@'{host}'" for host in ("localhost", "127.0.0.1")),
+    )
+    url = shop.url.replace("root@", f"{reader}@")
+    lines = run_copy(url, "copy.db").stderr.splitlines()
+    assert lines[-1].endswith("listed: any triggers and functions (the source's user lacks TRIGGER and EXECUTE)")
+    pattern = f"{database[:-1]}_" if system == "mariadb" else database
+    shop.run(f"CREATE ROLE role_{reader}", f"GRANT TRIGGER, EXECUTE ON `{pattern}`.* TO role_{reader}")
+    for account in (f"{reader}@'localhost'", f"{reader}@'127.0.0.1'"):
+        default = f"SET DEFAULT ROLE role_{reader} {'FOR' if system == 'mariadb' else 'TO'} {account}"
+        shop.run(f"GRANT role_{reader} TO {account}", default)
+    result = read_result(url, "copy.db")
+    assert (result.left_out, result.unlisted) == ({"function": ["tidy"], "trigger": ["t"]}, {})
+
+
+@pytest.mark.parametrize(
+    "sink", [("copy.db", "--sink-table", "raw_{stream}"), ("lake/",), ("delta:lake/",)], ids=["sql", "files", "delta"]
+)
+def test_the_copy_of_a_dropped_table_is_named(sink: tuple[str, ...], request: pytest.FixtureRequest) -> None:
+    shop = create_shop("sqlite", request, [f'CREATE TABLE "{name}" AS SELECT 1 AS id' for name in ("kept", "o/ld")])
+    assert read_result(shop, *sink).stale_tables == []
+    Path("other.csv").write_text("id\n1\n")
+    read_result("other.csv", sink[0], "--sink-table", "raw_other")
+    create_shop("sqlite", request, ['DROP TABLE "o/ld"'])
+    done = run_copy(shop, *sink)
+    assert done.stderr.splitlines()[-1] == "Gone from the source, but still in the copy: o/ld"
+    assert "warning" not in done.stderr
+
+
+def test_the_settings_of_a_table_are_explained_once(request: pytest.FixtureRequest) -> None:
+    shop = create_shop("sqlite", request, ["CREATE TABLE a (id int PRIMARY KEY, at int)", "CREATE TABLE b (at int)"])
+    arguments = (shop, "copy.db", "--incremental", "at")
+    assert read_result(*arguments).warnings == ["b: copied in full, because it has no primary key"]
+    create_shop("sqlite", request, ["CREATE TABLE c (at int)"])
+    assert read_result(*arguments).warnings == ["c: copied in full, because it has no primary key"]
+
+
+def test_a_label_is_explained_once_and_invalid_text_names_its_table(postgresql: str) -> None:
+    shop = f"{create_database(postgresql)}_ascii"
+    run_psql(postgresql, f"CREATE DATABASE {shop.rpartition('/')[2]} ENCODING sql_ascii LOCALE 'C' TEMPLATE template0")
+    run_psql(shop, 'CREATE TABLE t AS SELECT 1 AS id; CREATE TABLE "T" AS SELECT 2 AS id')
+    assert "T: written as 'T_" in read_result(shop, "copy.db").warnings[0]
+    assert read_result(shop, "copy.db").warnings == []
+    run_psql(shop, "CREATE TABLE notes AS SELECT E'caf\\xe9' AS note")
+    assert "table notes: " in read_error(shop, "copy.csv", "-t", "notes")[1]
+
+
+def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: pytest.FixtureRequest) -> None:
+    shop = create_shop("sqlite", request, ['CREATE TABLE t ("" text); INSERT INTO t VALUES (7); CREATE TABLE u (a)'])
+    result = read_result(shop, "copy.db", code=3)
+    assert result.dead_letters == 0
+    assert "'' is not a valid column name; rename it" in str(result.tables[0].error)
+    read_result(shop, "copy.db", "--set", 'transform=[{"plugin": "fields", "rename": {"": "label"}}]')
+    with contextlib.closing(sqlite3.connect("copy.db")) as copy:
+        assert copy.execute("SELECT label FROM t").fetchall() == [("7",)]
+
+
 def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
+    check_json_doubles(postgresql, ScratchDatabase(mysql8))
+
+
+def check_json_doubles(postgresql: str, copy: ScratchDatabase, *options: str) -> None:
     generator = random.Random(2)
     extreme = [struct.unpack("d", generator.randbytes(8))[0] for _ in range(2000)]
     doubles = [value for value in extreme if abs(value) < float("inf")] + [5e-324, 1e23, 1.5e300, -0.0]
@@ -181,7 +252,8 @@ def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> No
     for number, document in enumerate(documents):
         run_psql(shop, f"INSERT INTO marks VALUES ({number}, '{json.dumps(document)}')")
     run_psql(shop, "INSERT INTO marks VALUES (99, '[0.12345678901234567890]')")
-    copy = ScratchDatabase(mysql8)
-    assert "MySQL would round the number 0.1234" in read_result(shop, copy.url, code=3).warnings[0]
+    (warning,) = read_result(shop, copy.url, *options, code=3).warnings
+    assert warning.startswith("marks: 1 rejected: ")
+    assert "MySQL would round the number 0.1234" in warning
     rows = copy.fetch_rows("SELECT CAST(scores AS CHAR) AS scores FROM marks ORDER BY id")
     assert [json.loads(row["scores"]) for row in rows] == documents

@@ -204,16 +204,25 @@ def test_a_deleted_row_is_not_marked_in_the_tables_that_inherit(postgresql: str)
     assert run_psql(reports, "SELECT note FROM parent WHERE _deleted_at IS NOT NULL") == ["parent"]
 
 
-def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: str) -> None:
+@pytest.mark.parametrize("selection", [(), ("-t", "parent", "-t", "child")], ids=["all", "named"])
+def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: str, selection: tuple[str]) -> None:
     shop = create_database(postgresql, f"{INHERITANCE}; {FAMILY}")
     reports = create_database(postgresql, INHERITANCE)
     rows = "SELECT tableoid::regclass, * FROM parent ORDER BY note, id"
     for _ in range(2):
         run_psql(shop, "UPDATE parent SET note = note || '!'")
-        assert not read_result(shop, reports).warnings
+        assert not read_result(shop, reports, *selection).warnings
         assert run_psql(reports, rows) == run_psql(shop, rows)
-    done = subprocess.run([*COMMAND[:-1], "diff", shop, reports], capture_output=True, text=True, check=False)
+    diff = [*COMMAND[:-1], "diff", shop, reports, *selection]
+    done = subprocess.run(diff, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_a_parent_with_the_rows_of_its_children_does_not_join_their_copies(postgresql: str) -> None:
+    tables = f"CREATE SCHEMA sales; SET search_path = sales; {INHERITANCE}"
+    shop = create_database(postgresql, f"{tables}; INSERT INTO child VALUES (1, 'child')")
+    reports = create_database(postgresql, f"{tables}; INSERT INTO child VALUES (1, 'child')")
+    assert read_error(shop, reports, "-t", "sales.parent", code=2)[0] == "unconfirmed"
 
 
 def test_a_second_user_is_told_how_to_share_the_state(postgresql: str) -> None:

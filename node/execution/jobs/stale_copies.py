@@ -1,0 +1,65 @@
+"""Finds the copies of tables that the source no longer has. They are never dropped unasked, so the user must be told.
+
+A full `collect copy` keeps no state between calls. So the sink is asked which tables or folders the task has written.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Iterator
+from urllib.parse import unquote
+
+from collect_node.plugin import CollectError, Sink
+from node.core.protocol.streams import narrow_job
+from node.execution.host.plugins import JobPlugins
+from node.spec import streams
+from plugins.capabilities import ListsCopies
+from plugins.files.stores.address import open_store
+from state.facts import StreamPlan
+
+
+async def find_stale_copies(
+    plugins: JobPlugins, index: int, sink: Sink | None, *, present: Collection[str], stored: Collection[str]
+) -> list[str]:
+    """Return the streams that the task selects, and that have rows in one sink but are not `present` in the source.
+
+    `sink`, `stored`: the sink and its tables, if it is a database.
+    """
+    table = streams.add_subfolder(plugins.spec.sink[index], plugins.registry)
+    known = {*present, *(f"{name}_{streams.hash_stream_name(name)}" for name in present)}
+    if isinstance(sink, ListsCopies):
+        pattern = str(table["table"])
+        names = {*_extract_stream_names(pattern, stored)} - known
+        if names:
+            names &= {*_extract_stream_names(pattern, await sink.list_copies(plugins.job.key.task))}
+    elif str(table.get("path")).rstrip("/").endswith(f"/{streams.PLACEHOLDER}"):
+        folders = await _list_folders(plugins, index, str(table["path"]).rstrip("/").rpartition("/")[0])
+        expected = {streams.name_stream_folder(table, name) for name in known}
+        mark = streams.name_stream_folder(table, "/")[0]
+        names = {unquote(folder.replace(mark, "%")) for folder in folders if folder not in expected}
+    else:
+        return []
+    selected = [name for name in sorted(names) if not streams.merge_stream_rules(plugins.spec, name).skip]
+    return [name for name in selected if await _has_own_rows(plugins, index, name)]
+
+
+def _extract_stream_names(pattern: str, tables: Collection[str]) -> Iterator[str]:
+    prefix, placeholder, suffix = pattern.partition(streams.PLACEHOLDER)
+    for table in tables:
+        if placeholder and table.startswith(prefix) and table.endswith(suffix):
+            yield table.removeprefix(prefix).removesuffix(suffix)
+
+
+async def _list_folders(plugins: JobPlugins, index: int, path: str) -> list[str]:
+    with contextlib.suppress(CollectError, OSError):  # the task may be allowed to use only its own folders
+        store = await open_store(plugins.prepare_sink(index)[1], path)
+        with contextlib.closing(store):
+            return await asyncio.to_thread(store.list_folders)
+    return []
+
+
+async def _has_own_rows(plugins: JobPlugins, index: int, name: str) -> bool:
+    with contextlib.suppress(CollectError):  # the destination is of another kind, so it is not the task's
+        narrowed = plugins.derive_plugins(narrow_job(plugins.job, StreamPlan(name), None))
+        content = await narrowed.read_sink_content(index)
+        return content.has_records and not content.is_foreign
+    return False
