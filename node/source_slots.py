@@ -67,7 +67,8 @@ class SourceReleases:
             or "sites" in before.spec
         ):
             return []
-        owner = format_owner(before.id, round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000))
+        created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
+        owner = format_owner(before.id, created_ms, before.spec["sink"])
         if not (statements := self._host.registry.format_release(table, owner, slot)):
             return []
         risk = "keeps the log of the source, which can fill its disk"

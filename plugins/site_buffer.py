@@ -16,6 +16,7 @@ class SiteBufferOptions(PluginOptions, kw_only=True):
 
     task: str
     created_ms: int
+    site: str = ""
     generation: int = 0
     traits: SinkTraits = SinkTraits()
     deletes_rows: bool = False

@@ -102,7 +102,7 @@ class ReplaceSpec(Edit, frozen=True):
 class CommandSites(Command, frozen=True):
     """For a task with `sites`: what one site should do, or all of them if `site` is empty.
 
-    `action`: pause, resume, run, accept, accept-new, refresh, refresh-streams, retry or replay.
+    `action`: pause, resume, run, accept, accept-new, refresh, refresh-streams, reload, retry or replay.
     """
 
     kind = "sites"

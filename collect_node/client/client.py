@@ -434,6 +434,7 @@ class AsyncClient(Connection):
         repair: bool = False,
         streams: Iterable[str] = (),
         rate: str | float | None = None,
+        site: str | None = None,
         tenant: str | None = None,
         yes: bool = False,
         on_progress: Callable[[DiffResult], object] | None = None,
@@ -452,7 +453,7 @@ class AsyncClient(Connection):
         while True:
             try:
                 started = await self.start_diff(
-                    ref, quick=quick, repair=repair, streams=streams, rate=rate, tenant=tenant, yes=yes
+                    ref, quick=quick, repair=repair, streams=streams, rate=rate, site=site, tenant=tenant, yes=yes
                 )
                 break
             except ProblemError as error:
@@ -476,6 +477,7 @@ class AsyncClient(Connection):
         repair: bool = False,
         streams: Iterable[str] = (),
         rate: str | float | None = None,
+        site: str | None = None,
         tenant: str | None = None,
         yes: bool = False,
     ) -> DiffResult:
@@ -487,11 +489,12 @@ class AsyncClient(Connection):
             repair: Rewrite the rows that differ.
             streams: Compare only these tables. Wildcards are allowed.
             rate: The most rows to read from the source, such as "50000/s".
+            site: For a task with `sites`, compare only this one.
             tenant: The tenant of the task.
             yes: Repair even if that destroys data, for example because another task has taken the sink over.
 
         """
-        body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate}
+        body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
         return await self._change(
             "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
         )

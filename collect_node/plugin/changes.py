@@ -171,6 +171,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         whole_transactions: The sink can `flush`, so a commit may wait for the end of a transaction of any size.
         exact_resume: The shard resumes where the sink has committed. Otherwise it may resume at an earlier position.
         starts_over: The sink has records from before a full refresh.
+        is_reload: With `starts_over`: nobody has asked for a full refresh, so the sink keeps the rows that it keeps
+            after a delete.
         named_tables: The tables that `[streams]` names without wildcards.
         get_rules: Returns the rules for the table with this name.
         admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
@@ -189,6 +191,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     whole_transactions: bool = False
     exact_resume: bool = True
     starts_over: bool = False
+    is_reload: bool = False
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
     admit_table: Callable[..., bool] = lambda _, **__: True

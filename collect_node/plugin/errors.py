@@ -143,3 +143,7 @@ class PositionMoved(CollectError):
     def __init__(self, position: Position) -> None:
         super().__init__(f"the shard's position is now {position!r}")
         self.position = position
+
+
+class LogAhead(Permanent):
+    """The source has discarded changes that this task once confirmed, but that its sink does not have."""

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 from msgspec.structs import replace
 
 from collect_node.plugin import types
+from collect_node.plugin.context import SITE
 from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import Field
@@ -93,6 +94,11 @@ def explain_kept_rows(place: str) -> str:
         f"{place} has rows from elsewhere, so rows that the transforms now drop were not deleted from it; give the "
         'task a table of its own, or set on_delete = "keep" in the sink'
     )
+
+
+def is_site_field(name: str) -> bool:
+    """Check whether a sink could take this name for the column `_site`."""
+    return name.strip().casefold() == SITE
 
 
 def rename_reserved_field(name: str, taken: Container[str]) -> str:

@@ -27,7 +27,7 @@ class RowDifference(msgspec.Struct, kw_only=True, omit_defaults=True):
 class StreamDiff(msgspec.Struct, kw_only=True):
     """The comparison of one table, collection or file with one sink. `name` is "" if the task has a single stream.
 
-    - `sink`: the index of the sink in the task.
+    - `sink`: the index of the sink in the task. `site`: for a task with `sites`, the one that was compared.
     - `rows`, `sink_rows`: how many were read from the source, after the transforms, and from the sink.
     - `missing`, `extra`, `changed`: the rows that differ. `repaired` of them were then repaired.
     - `columns`: for each column, the number of changed rows in which it differs.
@@ -43,6 +43,7 @@ class StreamDiff(msgspec.Struct, kw_only=True):
 
     name: str = ""
     sink: int = 0
+    site: str = ""
     state: DiffState = "running"
     rows: int = 0
     sink_rows: int = 0

@@ -1,6 +1,6 @@
 """Sites: nodes that dial out to this mesh and deliver records to it. See docs/sites.md."""
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -48,7 +48,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `stream_refreshes`: for each name or pattern of streams, a number that rises when they must start over.
     - `runs`, `retries`, `replays`, `accepts`: numbers that rise with each `collect run`, `collect task retry`, replay
       of dead letters and `collect run --accept-sink`. A site acts once on a number that it has not seen.
-    - `admissions`: the same for `collect run --accept-new`.
+    - `admissions`: the same for `collect run --accept-new`. `reloads`: the same for `collect run --reload`.
+    - `site`: the name of the site.
     """
 
     task: str
@@ -65,6 +66,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replays: int = 0
     accepts: int = 0
     admissions: int = 0
+    reloads: int = 0
+    site: str = ""
 
 
 class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -165,12 +168,16 @@ class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `previous`: the last instance that the main mesh has accepted from this disk, and those that were started since.
       Empty at the first start. If there are too many, keep the first and the latest.
     - `digest`: that of the assignments which the site has. `tasks`: the ids of all tasks that it keeps.
+    - `computer`: a random id, which changes when the data directory is started on another computer or at another path.
+    - `is_copy`: it was copied there while the site was running, so the original may still run.
     """
 
     report: SiteReport = msgspec.field(default_factory=SiteReport)
     previous: list[str] = []
     digest: str = ""
     tasks: list[str] = []
+    computer: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    is_copy: bool = False
 
 
 class SyncAnswer(msgspec.Struct, kw_only=True):
@@ -184,6 +191,7 @@ class SyncAnswer(msgspec.Struct, kw_only=True):
       these, once their buffer is empty. It pauses any other task that is missing from `assignments`, and keeps its
       buffer and replication slot.
     - `at`: the time by the clock of the main mesh, in seconds since the epoch.
+    - `readings`: the sessions in which comparisons wait for the rows of the site's source, each with its task.
     """
 
     assignments: list[Assignment] | None = None
@@ -192,6 +200,7 @@ class SyncAnswer(msgspec.Struct, kw_only=True):
     interval: float = 2.0
     ended: dict[str, str] = {}
     at: float | None = None
+    readings: dict[str, str] = {}
 
 
 # ---- what users see

@@ -7,6 +7,7 @@
     deliveries      the messages with which a site delivers its buffer to `node.execution.jobs.receiver`
     buffer_sink     at a site: the sink of an assigned task, which commits into the buffer
     buffer_calls    its calls to the node, which keeps the buffer
+    source_calls    the messages with which a comparison in the main mesh reads the source of a site
     site_rules      adds `_site` to a batch, and refuses what a site may not send
     stopped_tables  leaves out the table of a site that the sink refuses
     spool           keeps the rest of a large transaction until its commit has arrived

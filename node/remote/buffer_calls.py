@@ -32,8 +32,16 @@ class ShardState(msgspec.Struct, frozen=True, array_like=True):
     max_cursor: bytes = b"null"
 
 
-class OpenBuffer(Call[tuple[ShardState, int]], name="buffer.open"):
-    """Discard the uncommitted data of a shard, and return its checkpoint and the size of the buffer.
+class OpenedShard(msgspec.Struct, array_like=True):
+    """`is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows."""
+
+    state: ShardState
+    buffer_bytes: int
+    is_reload: bool
+
+
+class OpenBuffer(Call[OpenedShard], name="buffer.open"):
+    """Discard the uncommitted data of a shard, and return its checkpoint.
 
     `run`: an encoded `SiteRun` without its numbers. `continues`: the ledger knows earlier runs of this generation.
     `created_ms`: when the site's own task was created; None if the job does not say.
@@ -94,4 +102,21 @@ class PublishBuffer(Call[None], name="buffer.publish"):
     replaces: bool
 
 
-BUFFER_CALLS = (OpenBuffer, AppendBuffer, ReadBufferPositions, PublishBuffer)
+class ReportLogGap(Call[None], name="buffer.log-gap"):
+    """The source has discarded changes that the buffer does not have. The fields are those of `BufferedShard`."""
+
+    task: str
+    generation: int
+
+
+class AwaitDelivery(Call[None], name="buffer.await-delivery"):
+    """Wait until the sink has the records that the buffer has now. Refused if their delivery is blocked.
+
+    `task`: the id in the main mesh. `stream`: as in `BufferedShard`.
+    """
+
+    task: str
+    stream: str
+
+
+BUFFER_CALLS = (AwaitDelivery, ReportLogGap, OpenBuffer, AppendBuffer, ReadBufferPositions, PublishBuffer)

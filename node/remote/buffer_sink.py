@@ -1,7 +1,7 @@
 """The sink of a task that the main mesh has assigned to this site. It commits into the buffer of the node."""
 
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -41,12 +41,16 @@ _PATIENCE = 10 * 365 * 86_400.0
 
 
 class BufferSink(Sink[Any], Flushable):
-    """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.site_buffer`."""
+    """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.site_buffer`.
+
+    `on_reload`: called by `open` if the run belongs to a reload; see `OpenedShard`.
+    """
 
     typed = True
 
-    def __init__(self, job: Job, ask: Ask | None, table: Mapping[str, Any]) -> None:
+    def __init__(self, job: Job, ask: Ask | None, table: Mapping[str, Any], on_reload: Callable[[], None]) -> None:
         self._job = job
+        self._on_reload = on_reload
         self._ask = ask
         self._shard = calls.BufferedShard(
             task=table["task"],
@@ -92,9 +96,11 @@ class BufferSink(Sink[Any], Flushable):
         continues = bool(job.past and job.past.last_run)
         created_ms = job.past.created_ms[0] if job.past else None
         call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
-        stored, buffer_bytes = await self._call_node(call)
-        self._stored = stored
-        self._commit_bytes = buffer_bytes // _COMMITS_IN_BUFFER
+        opened = await self._call_node(call)
+        self._stored = stored = opened.state
+        self._commit_bytes = opened.buffer_bytes // _COMMITS_IN_BUFFER
+        if opened.is_reload:
+            self._on_reload()
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
@@ -115,7 +121,7 @@ class BufferSink(Sink[Any], Flushable):
         if not (batch.records or batch.change or announces):
             return
         step = batch.change
-        for encoded, weight in list(_encode_parts(batch)):
+        for encoded, weight in list(encode_parts(batch)):
             self._number += 1
             self._frames += encode_frame(Write(self._number, encoded))
             has_content = batch.records or batch.schema.fields or (step and step.action)
@@ -182,7 +188,7 @@ class BufferSink(Sink[Any], Flushable):
             raise Retryable(str(refused), after=_RETRY_DELAY, give_up_after=_PATIENCE, code=code) from None
 
 
-def _encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
+def encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
     """Encode a batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
     from plugins.encoding.batches import encode_batch, weigh_site_batch
 
@@ -197,4 +203,4 @@ def _encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
             raise RecordError(records[0], f"a site cannot send it: {error}", code="too-large") from None
         for half in (slice(len(records) // 2), slice(len(records) // 2, None)):
             part = Columns(records.table[half]) if isinstance(records, Columns) else records[half]
-            yield from _encode_parts(replace(batch, records=part))
+            yield from encode_parts(replace(batch, records=part))

@@ -70,4 +70,23 @@ class ReadSession(Call[bytes], name="session.read"):
     wait: bool
 
 
-SESSION_CALLS = (OpenSession, ExchangeSession, CloseSession, ReadSession)
+class AwaitSite(Call[str], name="session.await-site"):
+    """A comparison -> its node: open a session that this job serves, and ask a site to join it. Answer: its id.
+
+    `session`: an earlier answer. The call waits a few seconds, and returns "" once the site has joined that session.
+    """
+
+    site: str
+    task: str
+    session: str = ""
+
+
+class InviteSite(Call[None], name="session.invite-site"):
+    """The node of a comparison -> all nodes: name this session in the answer to the site's next report."""
+
+    site: str
+    task: str
+    session: str
+
+
+SESSION_CALLS = (AwaitSite, OpenSession, ExchangeSession, CloseSession, ReadSession)

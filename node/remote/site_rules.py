@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
 from collect_node.plugin.context import SITE, SOURCE_SITE
+from collect_node.plugin.tables import is_site_field
 from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.remote.deliveries import SiteRun
@@ -22,13 +23,9 @@ MAX_DEPTH = 100
 """The most fields of a batch, including those of nested types, and the most levels of a type."""
 
 
-def _is_site_field(name: str) -> bool:
-    return name.strip().casefold() == SITE
-
-
 def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
     """Put `_site` first. Rows without a key stay without one."""
-    return (SITE, *(name for name in key if not _is_site_field(name))) if key else ()
+    return (SITE, *(name for name in key if not is_site_field(name))) if key else ()
 
 
 def add_site(batch: Batch, site: str) -> Batch:
@@ -38,20 +35,30 @@ def add_site(batch: Batch, site: str) -> Batch:
     if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
         records = list(records)
     if isinstance(records, Columns):
-        table = records.table.select([name for name in records.table.column_names if not _is_site_field(name)])
+        table = records.table.select([name for name in records.table.column_names if not is_site_field(name)])
         records = Columns(append_constant(table, SITE, site))
     else:
-        given = [name for name in _list_fields(records) if _is_site_field(name)]
+        given = [name for name in _list_fields(records) if is_site_field(name)]
         for record in records:
             for name in given:
                 record.pop(name, None)
             record[SITE] = site
             if batch.change is not None and (previous := record.get(PREVIOUS_KEY)) is not None:
-                own = {name: value for name, value in previous.items() if not _is_site_field(name)}
+                own = {name: value for name, value in previous.items() if not is_site_field(name)}
                 record[PREVIOUS_KEY] = {**own, SITE: site}
-    fields = [field for field in schema.fields if not _is_site_field(field.name)]
+    fields = [field for field in schema.fields if not is_site_field(field.name)]
     declared = (*fields, _SITE_FIELD) if fields else ()
     return replace(batch, records=records, schema=Schema(declared, add_site_to_key(schema.key)))
+
+
+def select_site_rows(batch: Batch, site: str) -> Batch:
+    """Return the rows of one site, from a batch that was read from a sink."""
+    records = batch.records
+    if isinstance(records, Columns) and SITE in records.table.column_names:
+        import pyarrow.compute as pc
+
+        return replace(batch, records=Columns(records.table.filter(pc.equal(records.table[SITE].cast("string"), site))))
+    return replace(batch, records=[record for record in records if record.get(SITE) == site])
 
 
 def _list_fields(records: Sequence[Record]) -> Iterable[str]:
@@ -104,7 +111,7 @@ class SiteRules:
         if run.stream:
             if not self._source.offers_streams or self._label not in ("", run.stream):
                 raise _build_refusal(f"the stream {run.stream!r}")
-            self._check_stream(run.stream)
+            self.check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
             raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
         if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
@@ -112,12 +119,12 @@ class SiteRules:
         modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
-        if not run.stream and run.mode == "upsert" and tuple(table.get("key") or run.key) != run.key:
+        if not run.stream and run.mode == "upsert" and {*(table.get("key") or run.key)} != {*run.key}:
             raise _build_refusal(f"the key {', '.join(run.key)}")
         rule = streams.merge_stream_rules(spec, run.stream)
         if run.stream and run.mode == "upsert" and not run.changes:
             mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode
-            if mode != run.mode or tuple(rule.key or run.key) != run.key:
+            if mode != run.mode or {*(rule.key or run.key)} != {*run.key}:
                 raise _build_refusal(f"an upsert with the key {', '.join(run.key)}")
 
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
@@ -127,7 +134,7 @@ class SiteRules:
             raise _build_refusal("removing rows")
         if batch.records or batch.schema.fields or (batch.change and batch.change.action):
             if not (run.stream or self._label):
-                self._check_stream(batch.stream)
+                self.check_stream(batch.stream)
             _check_schema(batch.schema)
             names = {*_list_fields(batch.records), *batch.schema.index_fields()}
             if len(names) > MAX_FIELDS:
@@ -146,7 +153,7 @@ class SiteRules:
         sink = self._registry.get_sink_traits(self._spec.sink[0])
         return replace(batch, stream=run.stream or self._label or batch.stream) if sink.separates_streams else batch
 
-    def _check_stream(self, name: str) -> None:
+    def check_stream(self, name: str) -> None:
         if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
             raise _build_refusal(f"a brace in the name of the stream {name!r}")
         if not any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs)):

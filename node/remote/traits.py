@@ -28,6 +28,7 @@ def build_buffer_table(assignment: Assignment) -> PluginTable:
     given = {"deletes_rows": sink.deletes_rows, "keeps_rows": sink.keeps_rows, "mode": sink.mode, "key": sink.key}
     return {
         "plugin": BUFFER_SINK,
+        "site": assignment.site,
         "task": assignment.task,
         "created_ms": assignment.created_ms,
         "generation": assignment.generation,

@@ -3,6 +3,8 @@
 `OpenSession` chooses that node and starts the job. The caller then sends and receives with `ExchangeSession`, and the
 job with `ReadSession`. Any node takes these calls, because the id of a session names its node.
 
+A comparison opens its session itself, with `AwaitSite`. The site is invited with its next report, and is the caller.
+
 A session holds at most two pieces of input, which gives back-pressure. Nothing is sent twice and nothing is stored:
 after any failure the caller opens a new session, and learns from the sink's position where to continue.
 """
@@ -24,8 +26,10 @@ from node.core.scheduling.task import derive_sink_requirements
 from node.problems import build_refusal
 from node.remote.session_calls import (
     MAX_SESSION_BYTES,
+    AwaitSite,
     CloseSession,
     ExchangeSession,
+    InviteSite,
     OpenSession,
     ReadSession,
     SessionOutput,
@@ -39,6 +43,8 @@ POLL_SECONDS = 10.0
 """The longest that a call waits. The caller then asks again."""
 IDLE_TIMEOUT = 60.0
 """Seconds without a call after which a session ends."""
+READING_TIMEOUT = 900.0
+"""Seconds after which a comparison that does not use its session counts as lost. It may be reading the sink."""
 WATCH_SECONDS = 1.0
 """Seconds between two checks that the caller of a remote sink is still there."""
 MAX_DURATION = 30 * 86_400.0
@@ -70,6 +76,9 @@ class _Session:
     next_number: int = 0
     is_closed: bool = False
     report: JobReport | None = None
+    is_reading: bool = False
+    """A comparison reads the source of the owner. It does not count as a delivery."""
+    served_at: float = field(default_factory=time.monotonic)
 
 
 class SessionService(Service):
@@ -121,6 +130,27 @@ class SessionService(Service):
         job.add_done_callback(self._jobs.discard)
         return name
 
+    @handles
+    async def _await_site(self, call: AwaitSite) -> str:
+        name = call.session or f"{self.host.core.me}-{secrets.token_hex(12)}"
+        if not call.session:
+            self._sessions[name] = _Session(call.site, time.monotonic(), "", call.task, is_reading=True)
+            self._jobs.add(job := asyncio.create_task(self._forget_reading(name)))
+            job.add_done_callback(self._jobs.discard)
+        if (session := self._sessions.get(name)) is None or session.is_closed:
+            raise build_refusal(410, "session-ended", "the session has ended; open a new one")
+        session.used_at = time.monotonic()
+        if not session.next_number:
+            await self.host.ask_live_nodes(InviteSite(call.site, call.task, name))
+        return "" if call.session and await self._wait_until(session, lambda: session.next_number > 0) else name
+
+    async def _forget_reading(self, name: str) -> None:
+        session = self._sessions[name]
+        while not self._is_abandoned(session) and time.monotonic() - session.served_at < READING_TIMEOUT:
+            await self._wait_until(session, lambda: session.is_closed)
+        self._close(session)
+        del self._sessions[name]
+
     async def _wait_for_room(self, owner: str) -> None:
         """An owner who opens too many sessions has lost some, so the one that was used least recently is closed."""
 
@@ -128,7 +158,7 @@ class SessionService(Service):
             return [
                 session
                 for session in self._sessions.values()
-                if session.owner and only in ("", session.owner) and not session.report
+                if session.owner and only in ("", session.owner) and not (session.report or session.is_reading)
             ]
 
         def has_room() -> bool:
@@ -180,11 +210,14 @@ class SessionService(Service):
         self._notify(session)
 
         def is_ready() -> bool:
-            return bool(session.report or session.output) or (not call.wait and len(session.input) <= 1)
+            is_over = session.report or (session.is_reading and session.is_closed)
+            return bool(is_over or session.output) or (not call.wait and len(session.input) <= 1)
 
         await self._wait_until(session, is_ready)
         data = bytes(session.output[:MAX_SESSION_BYTES])
         session.output = session.output[MAX_SESSION_BYTES:]
+        if session.is_reading and session.is_closed:
+            return SessionOutput(has_ended=True)
         if (report := session.report) is None or session.output:
             return SessionOutput(data, is_full=len(session.input) > 1, is_paused=self.host.core.executor.paused)
         self._close(session)
@@ -205,8 +238,10 @@ class SessionService(Service):
         session.output += call.output
         self._notify(session)
         while call.wait and not await self._wait_until(session, lambda: bool(session.input or session.is_closed)):
+            session.served_at = time.monotonic()
             if self._is_abandoned(session):
                 self._close(session)
+        session.served_at = time.monotonic()
         self._notify(session)
         return session.input.pop(0) if call.wait and not session.is_closed else b""
 

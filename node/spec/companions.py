@@ -7,10 +7,12 @@ option `compares`, which no user can submit. It never writes as a task does; see
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.plugin.copies import HISTORY_OBSTACLE
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
+from node.spec.effective import get_placement
 from plugins.registry import PluginRegistry, Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
@@ -31,7 +33,7 @@ _CONCURRENCY = 8
 class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns.
 
-    `confirmed`: the user has agreed to a repair that destroys data.
+    `confirmed`: the user has agreed to a repair that destroys data. `site`: the only site to compare, if any.
     """
 
     task: str
@@ -40,6 +42,7 @@ class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     repair: bool = False
     streams: list[str] = []
     confirmed: bool = False
+    site: str = ""
 
 
 def is_companion(spec: TaskSpec) -> bool:
@@ -59,6 +62,17 @@ def parse_companion_name(name: str | None) -> TaskId | None:
     if name is None or not name.endswith((f".{REQUESTED}", f".{SCHEDULED}")):
         return None
     return parse_task_id(name.rpartition(".")[0])
+
+
+def format_part(sink: int, number: int, site: str = "") -> str:
+    """Return the key of a shard within its stream. `number`: counts the ranges of the stream's key."""
+    return f"{sink}-{number}-{site}" if site else f"{sink}-{number}"
+
+
+def parse_part(part: str) -> tuple[int, str]:
+    """Return the index of the sink and the site in a key of `format_part`."""
+    sink, _, rest = part.partition("-")
+    return int(sink), rest.partition("-")[2]
 
 
 def explain_incomparable(source: type[Source]) -> str:
@@ -103,6 +117,10 @@ def read_comparison(spec: TaskSpec) -> Comparison:
 def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
     """Return the canonical spec of a companion. `rate`: replaces that of the task."""
     section = spec.diff or DiffSpec()
+    if spec.sites is not None:  # its source and its transforms need nothing of the node that compares
+        sink = {key: value for key, value in spec.sink[0].items() if key != "placement"}
+        placement = get_placement(spec, spec.sink[0])
+        spec = replace(spec, source={"plugin": "sql"}, sink=[sink], transform=[], streams={}, placement=placement)
     limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
     companion = TaskSpec(

@@ -19,7 +19,6 @@ _QUEUE_OPTIONS = {"redis": ("list", "stream"), "rabbitmq": ("routing_key",)}
 _UNSUPPORTED = {
     "steps": "run them in a task with a schedule that reads the sink",
     "after": "use a schedule instead",
-    "diff": "no node reaches both the source and the sink, so remove [diff]",
 }
 
 

@@ -470,7 +470,8 @@ class LogFollower:
             state.live = True
         elif reload := Reload(name, "") if is_new else self._find_reload(name, state, info):
             state.refreshes = state.refreshes or is_requested
-            state.refreshes = self._is_first and self._task.starts_over if is_new else state.refreshes
+            if is_new:
+                state.refreshes = self._is_first and self._task.starts_over and not self._task.is_reload
             await self._begin_load(reload, load)
         elif state.load and name not in self._loads.by_table:
             self._stops.record_load(name)

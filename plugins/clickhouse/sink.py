@@ -480,9 +480,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
 
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         if (table := await describe_rows(self._db, self._name_table(copy.stream))) is not None:
-            async with contextlib.aclosing(
-                read_table(self._db, table, match_keys(table, copy.key, selection.keys))
-            ) as blocks:
+            where = match_keys(table, copy.key, selection.keys)
+            if self.context.site:
+                where += f" AND {SITE} = {quote_text(self.context.site)}"
+            async with contextlib.aclosing(read_table(self._db, table, where)) as blocks:
                 async for block in blocks:
                     yield Batch(copy.stream, Columns(block), None, None, block.nbytes, schema=table.schema)
 

@@ -511,7 +511,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.copies import read_live_rows
 
         table = await self._open_copy(copy)
-        tables = read_live_rows(table, await self._run(table.load), copy, selection)
+        tables = read_live_rows(table, await self._run(table.load_own), copy, selection)
         while (rows := await self._run(next, tables, None)) is not None:
             yield Batch(copy.stream, Columns(rows), None, None)
 

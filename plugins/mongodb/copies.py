@@ -21,7 +21,7 @@ from collect_node.plugin import Batch, Record, times
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
 from collect_node.plugin.values import to_json_value
 from plugins.mongodb.connection import Collection
-from plugins.mongodb.sites import SOURCE_ID
+from plugins.mongodb.sites import SOURCE_ID, restore_id
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.mongodb.values import decode_documents
 from plugins.mongodb.verify import record_deletions
@@ -46,7 +46,7 @@ class CollectionCopy:
 
     `live`: selects the documents that are not marked as deleted. `written`: the fields that the task has ever written.
     The others are the user's, so they are neither compared nor repaired. None: the task has never written here.
-    `has_own_ids`: the `_id` of the source is stored as `_source_id`.
+    `has_own_ids`: the `_id` of the source is stored as `_source_id`. `site`: see `plugins.mongodb.sites`.
     """
 
     target: Collection
@@ -54,6 +54,7 @@ class CollectionCopy:
     live: Mapping[str, Any]
     written: set[str] | None
     has_own_ids: bool = False
+    site: str = ""
 
     async def has_key_index(self) -> bool:
         indexes = (await self.target.index_information()).values()
@@ -75,7 +76,9 @@ class CollectionCopy:
                         names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
-                    if self.has_own_ids:
+                    if self.site:
+                        records = [*map(restore_id, records)]
+                    elif self.has_own_ids:
                         for record in records:
                             record["_id"] = record.get(SOURCE_ID, record["_id"])
                     yield Batch("", [*map(self._drop_other_fields, records)], None, None, rejected=rejected)
@@ -101,7 +104,11 @@ class CollectionCopy:
         return [{self.key[0]: limits}, {self.key[0]: {"$not": {"$type": "number"}}}]
 
     def _match_key(self, key: Sequence[Any], *, numbers: bool) -> dict[str, Any]:
-        return {field: {"$in": _list_forms(value, numbers=numbers)} for field, value in zip(self.key, key, strict=True)}
+        forms = (_list_forms(value, numbers=numbers) for value in key)
+        match: dict[str, Any] = {field: {"$in": values} for field, values in zip(self.key, forms, strict=True)}
+        if self.site and (own := match.pop("_id", None)):
+            match["$or"] = [{"_id._id": own}, {SOURCE_ID: own}]
+        return match
 
     async def repair_documents(
         self, repair: Repair, encoded: Sequence[bytes], mark: Mapping[str, Any], session: "AsyncClientSession | None"

@@ -286,7 +286,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
-            is_shared = await verify.is_collection_shared(collection.target, copy.task)
+            is_shared = not self.context.site and await verify.is_collection_shared(collection.target, copy.task)
         named = (
             choose_bson_field(Field(path, NULL), name) for path, name in self.options.types.items() if "." not in path
         )
@@ -320,7 +320,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             return await verify.was_erased((await self._open_copy(copy)).target, copy.task)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
-        self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
+        self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key, mode=copy.mode)
         dropped = CHANGE_FIELDS if copy.changes else ()
         records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
         try:
@@ -333,6 +333,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             mark = build_mark(choose_on_delete(self.options.on_delete, changes=True)) if copy.changes else {}
             collection = await self._open_copy(copy)
+            if self.context.site:
+                await sites.claim_collection(collection.target, copy.task)
             if collection.written is not None:
                 await UpsertTarget(collection.target, copy.task).claim_fields(records)
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
@@ -346,7 +348,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
         target = await self._mongo.get_collection(name)
         written = await UpsertTarget(target, copy.task).read_written_fields()
-        return CollectionCopy(target, copy.key, live, written, has_own_ids=copy.changes and has_own_ids(copy.key))
+        own_ids = copy.changes and has_own_ids(copy.key)
+        site = self.context.site
+        return CollectionCopy(target, copy.key, live | sites.match_site(site), written, own_ids, site)
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0

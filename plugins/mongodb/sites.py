@@ -36,6 +36,15 @@ def qualify_id(document: dict[str, Any], site: str, key: Sequence[str]) -> dict[
     return {**document, "_id": identity}
 
 
+def restore_id(document: dict[str, Any]) -> dict[str, Any]:
+    """Give a stored document the `_id` that it has in the source, if it has one there."""
+    if SOURCE_ID in document:
+        document["_id"] = document.pop(SOURCE_ID)
+    elif isinstance(document["_id"], dict):
+        document["_id"] = document["_id"].get("_id", document["_id"])
+    return document
+
+
 async def claim_collection(target: Collection, task: str) -> None:
     """Reserve a collection for the sites of a task. Raises Permanent if anybody else uses it."""
     tasks = target.database[TASKS]

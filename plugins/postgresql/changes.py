@@ -40,6 +40,7 @@ from collect_node.plugin import (
     Schema,
 )
 from collect_node.plugin.changes import Alteration, ChangeContext, ChangePosition, ChangePreview, SlotSize, TableState
+from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import Alter, CatalogChange, Commit, Event, Reload, TableInfo, Truncate
 from plugins.changes.packing import pack_definition, unpack_definition
@@ -342,7 +343,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if shared is not None and shared.get(key) != position.log:
                 shared[key] = position.log  # the slot's last reader may have committed since the sink was opened
                 raise PositionMoved(None)
-            return f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
+            gap = f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
+            raise LogAhead(str(error := self._explain_gap(f"{db.label}: {gap}")), code=error.code)
         return ""
 
     async def _cross_fork(self, position: ChangePosition, timeline: str) -> str:

@@ -82,17 +82,17 @@ class DestinationTable:
         fields = tuple(made.get(field.name.lower(), field) for field in self.stored.fields)
         self.schema = Schema(tuple(self.own.columns) if self.own.saved else fields, self.stored.key)
         self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
-        self._own_rows: list[sa.ColumnElement[bool]] = []
+        self.own_rows: list[sa.ColumnElement[bool]] = []
         """The conditions for the rows that the sink may count and delete."""
         if context.site and self.table is not None:
             if SITE not in self._columns or not is_text_column(self._columns[SITE]):
                 raise build_missing_column_error(name)
-            self._own_rows = [self._columns[SITE] == context.site]
+            self.own_rows = [self._columns[SITE] == context.site]
 
     def count_rows(self, limit: int | None) -> int:
         if self.table is None:
             return 0
-        own = self._own_rows
+        own = self.own_rows
         rows = (
             sa.select(sa.literal_column("1").label("one"))
             .select_from(self.table)
@@ -121,8 +121,8 @@ class DestinationTable:
         raise CommitFirst  # this transaction has read the table, so DDL on the second connection would wait for it
 
     def require_exact_site(self) -> None:
-        if self._own_rows:
-            stored = self._db.scalar(sa.select(self._columns[SITE]).where(*self._own_rows).limit(1))
+        if self.own_rows:
+            stored = self._db.scalar(sa.select(self._columns[SITE]).where(*self.own_rows).limit(1))
             if stored not in (None, self._context.site):
                 raise build_collation_error(self.name)
 
@@ -251,7 +251,7 @@ class DestinationTable:
 
     def delete_all(self) -> None:
         if self.table is not None:
-            self._db.execute(self.table.delete().where(*self._own_rows))
+            self._db.execute(self.table.delete().where(*self.own_rows))
 
     def delete_absent_rows(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
         """Delete the rows whose key is not in the chunks, and return how many remain. The keys are held in memory."""
@@ -261,7 +261,7 @@ class DestinationTable:
             values = self._load_columns(chunk, self.schema.fields)
             present.update(zip(*(self._encode_values(name, values[name]) for name in names), strict=True))
         columns = [self._columns[name] for name in names]
-        stored = [*map(tuple, self._db.execute(sa.select(*columns).where(*self._own_rows)))]
+        stored = [*map(tuple, self._db.execute(sa.select(*columns).where(*self.own_rows)))]
         absent = [values for values in stored if values not in present]
         step = _MAX_PARAMETERS // len(key)
         for start in range(0, len(absent), step):
@@ -308,7 +308,7 @@ class DestinationTable:
             column.name
             for column in others
             if column.server_default is None and not column.primary_key
-            if self._db.scalar(sa.select(sa.func.count(column)).where(*self._own_rows))
+            if self._db.scalar(sa.select(sa.func.count(column)).where(*self.own_rows))
         ]
         written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
         return [name for name in filled if name.lower() not in written]

@@ -527,7 +527,7 @@ class Writer:
         if table.table is None or table.own.step:
             return
         for where in [sa.true()] if selection.keys is None else table.select_keys(copy.key, selection.keys):
-            query = sa.select(table.table).where(where)
+            query = sa.select(table.table).where(where, *table.own_rows)
             with contextlib.closing(columns.select_records(self._store.db, query, table.schema)) as records:
                 for rows, size in split_records(records, BATCH_RECORDS, BATCH_BYTES):
                     yield Batch(copy.stream, rows, None, None, size, schema=table.schema)
@@ -548,6 +548,8 @@ class Writer:
         def repair_rows(state: TargetState) -> bool:
             table = self.open_table(state, name)
             task = state.get_task(copy.task)
+            if self._context.site:
+                table.admit_site(copy.task)
             table.prepare_columns(write.fields, copy.key)
             if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
                 return False

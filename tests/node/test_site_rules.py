@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.plugin import Batch, Permanent
 from collect_node.schema.spec import TaskSpec
-from node.remote.buffer_sink import _encode_parts
+from node.remote.buffer_sink import encode_parts
 from node.remote.deliveries import SiteRun
 from node.remote.site_rules import SiteRules
 from plugins.encoding.batches import decode_site_batch
@@ -43,7 +43,7 @@ def test_a_program_gets_the_stream_that_was_checked() -> None:
 
 def test_a_site_splits_sparse_records_until_the_receiver_takes_them() -> None:
     records = [{"id": at, f"f{at % 1000}": 1} for at in range(3000)]
-    parts = [decode_site_batch(encoded, 1)[0] for encoded, _ in _encode_parts(Batch("", records, 0, 1))]
+    parts = [decode_site_batch(encoded, 1)[0] for encoded, _ in encode_parts(Batch("", records, 0, 1))]
     assert len(parts) > 1
     assert [record for part in parts for record in part.records] == records
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Comparable,
     Record,
     RoutesChanges,
     RunSummary,
@@ -27,8 +28,12 @@ from collect_node.plugin import (
     build_schema,
 )
 from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
+from node.remote.site_rules import select_site_rows
 from node.spec.streams import fill_stream_name, has_placeholder
+from plugins.diff.comparison import compare_batches
+from plugins.diff.repair import repair_rows
 
 SITES = {"007": {}, "7": {"note": "text"}, "berlin": {"note": "text", "tip": "int32"}}
 """Each site -> the columns that it has besides the key and `value`."""
@@ -157,6 +162,32 @@ class Site:
         await self.deliver([first], [self.build_batch(rows := self.generate_rows(3), "insert")])
         self._add_rows(rows)
 
+    async def repair(self) -> None:
+        """Let the source drift, and find exactly that with a comparison. Repair it if the sink can."""
+        field = self.destination.id_field
+        changes = self.mode in _CHANGES
+        mode = "replace" if self.mode == "replace" else "upsert"
+        context = CopyContext(task=self.task, stream=self.stream, key=("_site", field), mode=mode, changes=changes)
+        await self.run()
+        rows = [self.rows[0] | {"value": -1}, self.rows[1] | {field: 99}, *self.rows[2:]]
+
+        async def read_source(_: RowSelection) -> AsyncIterator[Batch]:
+            yield self.build_batch(rows)
+
+        async with self.open_sink() as sink:
+            copy = await sink.describe_copy(context)
+            stored = (select_site_rows(batch, self.name) async for batch in sink.read_copy(context, ALL_ROWS))
+            result = await compare_batches(read_source(ALL_ROWS), stored, copy, context.key)
+            keeps = self.mode == "upsert"
+            assert (result.counts, result.kept) == (
+                {"changed": 1, "missing": 1} | ({} if keeps else {"extra": 1}),
+                keeps,
+            )
+            if not copy.repair_obstacle:
+                keys = [[*difference.key.values()] for difference in result.differences]
+                assert len(await repair_rows(sink, context, keys, read_source)) == len(keys)
+                self.rows = rows + self.rows[1:2] * keeps
+
 
 def _count_rows(rows: Iterable[Record], fields: Sequence[str]) -> Counter[tuple[str, ...]]:
     live = (row for row in rows if row.get("_change") != "delete")
@@ -179,6 +210,11 @@ async def check_sites(destination: Destination, mode: str) -> list[Site]:
                 raise result
         expected = _count_rows((row for site in sites for row in site.rows), fields)
         assert _count_rows(destination.read(), fields) == expected
+    if issubclass(destination.plugin, Comparable) and mode not in ("append", "keyless", "history"):
+        for step in (Site.repair, Site.run):  # the next run does not take the repair for a loss
+            await step(sites[1])
+            expected = _count_rows((row for site in sites for row in site.rows), fields)
+            assert _count_rows(destination.read(), fields) == expected
     return sites
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from collect_node import Unconfirmed
 from collect_node.schema.sites import Site
 from tests.plugins.databases import ScratchDatabase
 from tests.relay import Relay
@@ -33,6 +34,7 @@ class Shop:
         self.mesh, self.name, self._stack = mesh, f"shop{len(mesh.sites)}", stack
         self.till, self.warehouse = ScratchDatabase(server), ScratchDatabase(server)
         self.till.run("CREATE TABLE sales (id serial PRIMARY KEY, item text DEFAULT md5(random()::text))")
+        self.till.run("CREATE TABLE refunds (id int PRIMARY KEY)", "INSERT INTO refunds VALUES (1), (2)")
         self.tables: list[str] = []
 
     async def open(self, *tables: str) -> SiteNode:
@@ -44,7 +46,10 @@ class Shop:
         tasks: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
             "appended": ({**every, "mode": "incremental", "incremental": {"field": "id"}}, {"mode": "append"}),
             "replaced": (every, {}),
-            "mirrored": ({"source": changes, "mode": "incremental"}, {"on_delete": "delete", "table": "m_{stream}"}),
+            "mirrored": (
+                {"source": changes, "mode": "incremental"},
+                {"on_delete": "soft_delete", "table": "m_{stream}"},
+            ),
         }
         self.sell()
         for table in tables:
@@ -84,21 +89,16 @@ class Shop:
         sold, differences = sorted((row["id"], row["item"]) for row in self.till.read_table("sales")), {}
         for table in self.tables:
             rows = self.warehouse.read_table("m_sales" if table == "mirrored" else table)
+            rows = [row for row in rows if not row.get("_deleted_at")]
             assert len({row["id"] for row in rows}) == len(rows), f"{table} has a row twice"
             if sorted((row["id"], row["item"]) for row in rows) != sold:
                 differences[table] = len(rows), len(sold)
         return differences
 
     async def sell_and_compare(self) -> None:
-        """Clones share a replication slot. If one has consumed changes of the other, the user is asked to refresh."""
+        """Clones share a replication slot. If one has consumed changes of the other, that one reloads by itself."""
 
         async def is_equal() -> bool:
-            for task in (await self.mesh.client.get_site(self.name)).tasks:
-                if task.state == "failed" and "changes may be lost" in (task.error or ""):
-                    await self.mesh.client.control_task(
-                        task.name, "run", {"full_refresh": True}, site=self.name, yes=True
-                    )
-                    await asyncio.sleep(3)
             return not await asyncio.to_thread(self.find_differences)
 
         self.sell()
@@ -122,16 +122,26 @@ class Shop:
             await wait_until(has_run, f"runs at {site.name}", PATIENCE, 0.2)
 
     async def hand_over(self, to: SiteNode) -> None:
-        """Let a computer take over from a silent one. Only meanwhile does a pause of the machine count as offline."""
-        connections = to.log.read_text().count("connected to the main mesh")
-        await self.mesh.client.change_settings({"sites.offline_after": 1})
-
-        async def is_connected() -> bool:
-            return to.log.read_text().count("connected to the main mesh") > connections
-
+        """Let a refused computer take over with its own disk, as the refusal says."""
+        await to.kill()
         to.restore_link()
-        await wait_until(is_connected, f"{to.name} takes over", PATIENCE)
-        await self.mesh.client.change_settings({"sites.offline_after": 3600})
+        await to.start("--upstream", (await self.mesh.client.add_site(self.name, replace=True, yes=True)).token)
+
+    async def delete_refund(self) -> None:
+        """Give the mirror a row that only it has."""
+
+        async def is_marked() -> bool:
+            return any(row.get("_deleted_at") for row in self.warehouse.read_table("m_refunds"))
+
+        async def is_loaded() -> bool:
+            return len(self.warehouse.read_table("m_refunds")) == 2
+
+        await wait_until(is_loaded, "the load", PATIENCE)
+        self.till.run("DELETE FROM refunds WHERE id = 1")
+        await wait_until(is_marked, "the delete", PATIENCE)
+
+    def list_refunds(self) -> list[tuple[int, bool]]:
+        return sorted((row["id"], row["_deleted_at"] is None) for row in self.warehouse.read_table("m_refunds"))
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -153,36 +163,50 @@ async def test_of_two_running_clones_one_is_refused(shop: Shop) -> None:
     clone = await shop.clone(original)
     await shop.sell_and_compare()  # so the clone is behind
     await clone.start()
-    await shop.sell_and_compare()
-    await original.wait_for_log("the main mesh refuses this site")
+    await clone.wait_for_log("the main mesh refuses this site")
     await shop.mesh.wait_for_site(shop.name, is_clone_reported)
+    await shop.sell_and_compare()
+
+    client, task = shop.mesh.client, f"{shop.name}-mirrored"
+    shop.warehouse.run("UPDATE m_sales SET item = 'wrong' WHERE id = 1", "UPDATE m_sales SET id = 0 WHERE id = 2")
+    with pytest.raises(Unconfirmed, match="would delete rows of the site"):
+        await client.diff(task, repair=True)
+    result = await client.diff(task, repair=True, yes=True)
+    counts = [(at.name, at.state, at.missing, at.extra, at.changed) for at in result.streams]
+    assert counts == [("refunds", "equal", 0, 0, 0), ("sales", "repaired", 1, 1, 1)]
     await shop.sell_and_compare()
 
 
 async def test_the_original_returns_with_a_buffer_after_its_clone_has_delivered(shop: Shop) -> None:
     original = await shop.open("appended", "replaced", "mirrored")
+    await shop.delete_refund()
     await shop.collect_without_link(original)
     clone = await shop.clone(original)  # their buffers begin with the same commits
     await shop.collect_without_link(original)
+    await shop.mesh.client.change_settings({"sites.offline_after": 1})
+    await shop.mesh.wait_for_site(shop.name, lambda site: site.state == "offline")
     await clone.start()
+    await clone.wait_for_log("the main mesh refuses this site")  # the original may only be cut off
+    await shop.mesh.client.change_settings({"sites.offline_after": 3600})
+    await shop.hand_over(clone)
     await clone.wait_for_log("connected to the main mesh")
     await shop.collect_without_link(original)
 
     original.restore_link()
     await original.wait_for_log("the main mesh refuses this site")
-    await shop.mesh.wait_for_site(shop.name, is_clone_reported)
     await shop.sell_and_compare()
 
-    original.cut_link()
     await shop.collect_without_link(clone)
     await clone.kill()
     await shop.hand_over(original)
     await shop.sell_and_compare()
     await shop.mesh.wait_for_report(shop.name, f"{shop.name}-appended", lambda at: "cloned" in str(at.warnings))
+    assert shop.list_refunds() == [(1, False), (2, True)]
 
 
-async def test_a_new_computer_replaces_the_records_only_when_asked(shop: Shop) -> None:
+async def test_a_new_computer_and_a_lost_buffer_keep_what_only_the_sink_has(shop: Shop) -> None:
     old, client = await shop.open("appended", "replaced", "mirrored"), shop.mesh.client
+    await shop.delete_refund()
     await shop.collect_without_link(old)
     new, stored = await shop.prepare_computer(old), shop.warehouse.read_table("appended")
     await client.revoke_site(shop.name, yes=True)
@@ -195,6 +219,28 @@ async def test_a_new_computer_replaces_the_records_only_when_asked(shop: Shop) -
         assert "another installation" in (report.error or "")
         assert "--full-refresh" in (report.error or "")
         assert table != "appended" or len(shop.warehouse.read_table(table)) == len(stored)
-        await client.control_task(task, "run", {"full_refresh": True}, site=shop.name, yes=True)
+        assert ("--reload" in (report.error or "")) == (table == "mirrored")
+        remedy = "reload" if table == "mirrored" else "full_refresh"
+        await client.control_task(task, "run", {remedy: True}, site=shop.name, yes=table == "appended")
     await shop.sell_and_compare()
+    assert shop.list_refunds() == [(1, False), (2, True)]
+    slots = shop.till.fetch_rows("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()")
+    assert len(slots) == 1
+
+    def read_slot(condition: str) -> bool:
+        query = f"SELECT {condition} AS holds FROM pg_replication_slots WHERE database = current_database()"
+        return bool(shop.till.fetch_rows(query)[0]["holds"])
+
+    new.cut_link()
+    shop.sell()
+    [end] = shop.till.fetch_rows("SELECT pg_current_wal_lsn()::text AS lsn")
+    await wait_until(lambda: asyncio.to_thread(read_slot, f"confirmed_flush_lsn >= '{end['lsn']}'"), "a gap", PATIENCE)
+    await new.kill()
+    for file in new.data.glob("buffer.sqlite*"):
+        file.unlink()
+    new.restore_link()
+    await new.start()
+    await shop.sell_and_compare()
+    assert shop.list_refunds() == [(1, False), (2, True)]
+    await shop.mesh.wait_for_report(shop.name, f"{shop.name}-mirrored", lambda at: "loads all" in str(at.warnings))
     await shop.mesh.wait_for_site(shop.name, lambda site: not any(task.error for task in site.tasks))

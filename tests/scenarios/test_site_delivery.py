@@ -139,19 +139,47 @@ async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -
     await shops.wait_until_equal(lambda: shops.read_table("appended"))
 
 
-async def test_a_column_named_site_arrives_or_stops_its_table(shops: Shops) -> None:
-    site = await shops.open_shop("rome")
-    run_sql(site.root / "till.db", "ALTER TABLE sales RENAME item TO _site")
-    run_sql(site.root / "till.db", "INSERT INTO sales VALUES (1, 'north', 2)")
-    run_sql(site.root / "till.db", "CREATE TABLE stock (_site TEXT, id INTEGER, PRIMARY KEY (_site, id))")
-    run_sql(site.root / "till.db", "INSERT INTO stock VALUES ('north', 1), ('south', 1)")
-    await shops.submit("sales", shops.build_sink("sales"))
-    keyed = await shops.submit("stock", shops.build_sink("stock"), source=SALES | {"table": "stock"}, **INCREMENTAL)
-    query = "SELECT _site, id, _source_site FROM sales"
-    await shops.wait_until_equal(lambda: run_sql(shops.warehouse, query), lambda: [("rome", 1, "north")])
-    await shops.mesh.wait_for_report("rome", keyed, lambda report: report.last_run == "failed")
-    async with site.open_client() as client:
-        assert any(["source_site" in str(task.last_error) async for task in client.iter_tasks()])
+async def test_a_column_named_site_arrives_and_its_rows_are_repaired(shops: Shops) -> None:
+    site, client = await shops.open_shop("rome"), shops.mesh.client
+    till, warehouse = site.root / "till.db", shops.warehouse
+    run_sql(till, "CREATE TABLE stock (_site TEXT, id INTEGER, note TEXT, PRIMARY KEY (_site, id))")
+    run_sql(till, "INSERT INTO stock VALUES ('north', 1, 'a'), ('south', 1, 'b'), ('west', 2, 'c')")
+    run_sql(till, "INSERT INTO stock VALUES ('east', 3, hex(randomblob(600000)))")  # it needs several requests
+    stock = {"source": SALES | {"table": "stock"}, "mode": "incremental", "incremental": {"field": "id"}}
+    both = stock | {"source": {"plugin": "sql", "connection": "till", "tables": ["sales", "stock"]}}
+    shops.sell(site, 1)
+    task = await shops.submit("stock", shops.build_sink("{stream}"), **both, diff={"schedule": "0 3 29 2 *"})
+    unclear = await shops.submit("unclear", shops.build_sink("unclear", mode="upsert", key=["_site", "id"]), **stock)
+    expected = sorted(run_sql(till, "SELECT 'rome', * FROM stock"))
+
+    def read_copy() -> Rows:
+        return sorted(run_sql(warehouse, "SELECT _site, _source_site, id, note FROM stock"))
+
+    await shops.wait_until_equal(read_copy, lambda: expected)
+    await shops.mesh.wait_for_report("rome", task, lambda report: report.state == "succeeded")
+    await shops.mesh.wait_for_report("rome", unclear, lambda report: report.last_run == "failed")
+    async with site.open_client() as own:
+        assert any(["source_site" in str(task.last_error) async for task in own.iter_tasks()])
+
+    run_sql(till, "DELETE FROM stock WHERE _site = 'west'")  # the sink keeps it
+    run_sql(till, "INSERT INTO stock VALUES ('late', 9, 'd')")
+    run_sql(warehouse, "INSERT INTO stock (_site, _source_site, id, note) VALUES ('oslo', 'north', 1, 'z')")
+    expected = read_copy()
+    run_sql(warehouse, "UPDATE stock SET note = 'wrong' WHERE _source_site = 'south'")
+    sales, result = (await client.diff(task, repair=True, site="rome")).streams
+    assert (sales.state, sales.rows) == ("equal", 1)
+    assert (result.site, result.state, result.repaired, result.kept, result.newer) == ("rome", "repaired", 1, 1, 1)
+    assert result.differences[0].key == {"_site": "rome", "_source_site": "south", "id": 1}
+    assert read_copy() == expected
+
+    run_sql(warehouse, "UPDATE stock SET note = 'wrong' WHERE _source_site = 'south'")
+    run_sql(warehouse, "UPDATE sales SET item = 'wrong'")
+    await client.control_task(task, "run", {"reload": True})
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await shops.wait_until_equal(read_copy, lambda: sorted([*expected, ("rome", "late", 9, "d")]))
+
+    [result] = (await client.diff(unclear)).streams
+    assert (result.state, result.error) == ("incomplete", "no run has copied it yet")
 
 
 async def test_a_full_buffer_stops_collection_and_drops_nothing(shops: Shops) -> None:

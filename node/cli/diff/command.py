@@ -44,6 +44,7 @@ def compare_task(
     quick: Annotated[Flag, Parameter(help="Compare values only where the numbers of rows differ.")] = False,
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
+    site: Annotated[str | None, Parameter(help="For a task with `sites`: compare only this site.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
     where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
@@ -67,12 +68,14 @@ def compare_task(
     """
     if quick and repair:
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
-    if last and (sink or stream or quick or repair or rate):
+    if last and (sink or stream or quick or repair or rate or site):
         raise UsageError("--last starts no comparison; give only the task")
+    if sink and site:
+        raise UsageError("--site needs a task with `sites`, and no sink")
     copy_options = {"--set": settings, "--where": where, "--compute": compute, "--transform": transform}
     if not sink and (option := next((name for name, given in copy_options.items() if given), "")):
         raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
-    options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate)}
+    options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate), "site": site}
     if sink:
         from node.cli.copy.arguments import CopyArguments
         from node.cli.diff.addresses import compare_addresses
@@ -141,6 +144,7 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
         rows = [
             {"task": result.name or result.task, "stream": stream.name, "sink": stream.sink, "kind": row.kind,
              "key": row.key, "columns": row.columns, "repaired": row.repaired}
+            | ({"site": stream.site} if stream.site else {})
             for _, result, stream in streams
             for row in stream.differences
         ]  # fmt: skip
@@ -164,7 +168,7 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
 def _label_stream(results: Sequence[DiffResult], result: DiffResult, stream: StreamDiff) -> str:
     task = (result.name or result.task) if len(results) > 1 or not stream.name else ""
     sink = f"(sink {stream.sink + 1})" if any(other.sink for other in result.streams) else ""
-    return " ".join(filter(None, (task, stream.name, sink)))
+    return " ".join(filter(None, (task, stream.name, stream.site and f"at {stream.site}", sink)))
 
 
 def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:

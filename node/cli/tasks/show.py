@@ -188,11 +188,10 @@ def _format_diff_summary(result: DiffResult) -> str:
     lines = [
         f"last diff: {result.state}" + (f", {time}" if time else "") + (f"; {result.error}" if result.error else "")
     ]
-    lines += [
-        f"  {stream.name or f'sink {stream.sink + 1}'}: {describe_stream_diff(stream)}"
-        for stream in result.streams
-        if stream.state not in ("equal", "running")
-    ]
+    for stream in result.streams:
+        if stream.state not in ("equal", "running"):
+            label = " at ".join(filter(None, (stream.name, stream.site))) or f"sink {stream.sink + 1}"
+            lines.append(f"  {label}: {describe_stream_diff(stream)}")
     return "\n".join(map(sanitize_text, lines))
 
 

@@ -16,7 +16,11 @@ from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from state.facts import BoundNames, Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
-UNLEASED_KINDS = ("try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve")
+AFTER_ALL_TRANSFORMS = 1 << 16
+"""The step of a dead letter that a sink has refused; see `Job.passed`."""
+UNLEASED_KINDS = (
+    "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
+)  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import DeadLetter
+from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, DeadLetter
 from state import merge
 from state.entries import TaskFacts
 from state.envelope import chunk_by_size
@@ -16,7 +16,6 @@ from state.merge import RunRequest
 
 MAX_LETTER_BYTES = 256 << 10
 """Approximate bytes of dead letters in one fact. A larger record is cut to the beginning of its JSON."""
-AFTER_ALL_TRANSFORMS = 1 << 16
 
 
 def derive_letter_id(run: str, shard: str, position: object) -> str:

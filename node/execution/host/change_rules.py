@@ -3,6 +3,7 @@ key.
 """
 
 import functools
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -40,8 +41,14 @@ def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegis
     return streams.add_subfolder(table, registry)
 
 
-def format_owner(task: str, created_ms: int | None) -> str:
-    """Return the `ChangeContext.owner` of the task with this id."""
+def format_owner(task: str, created_ms: int | None, sinks: Sequence[PluginTable]) -> str:
+    """Return the `ChangeContext.owner` of the task with this id.
+
+    At a site it follows from the assignment, so a new computer continues with the replication slot of the old one.
+    """
+    for table in sinks:
+        if table["plugin"] == BUFFER_SINK:
+            return f"site {table.get('site', '')} {table['task']} {table['created_ms']}"
     return f"{task} {created_ms or ''}"
 
 
@@ -76,7 +83,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         )
 
     return ChangeContext(
-        owner=format_owner(job.key.task, job.past.created_ms[0] if job.past else None),
+        owner=format_owner(job.key.task, job.past.created_ms[0] if job.past else None, spec.sink),
         mirrors=mirrors,
         whole_transactions=flushes,
         exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),

@@ -161,6 +161,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     `created_ms`: its identity; see `TaskPast`. `request`: set in place of that for the two addresses of a copy.
     `copied_rows`: the rows that the last run of each full copy has written.
     `load_ms`: the `PluginContext.load_time` of its last good run; 0 if that is unknown.
+    `sites`: for a task with `sites`, the name of each that runs it -> its state.
     """
 
     spec: bytes
@@ -179,6 +180,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     created_ms: tuple[int, ...] = ()
     request: str | None = None
     load_ms: int = 0
+    sites: dict[str, str] = {}
 
     @property
     def is_command(self) -> bool:

@@ -35,6 +35,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, SITE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.tables import is_site_field, rename_reserved_field
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -217,6 +218,7 @@ class JobPlugins:
         )
         if self.captures_changes:
             self.spec = choose_change_modes(self.spec, host.registry)
+        self._is_reload = False
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
         self.stream_name = job.stream.name if job.stream else ""
@@ -309,7 +311,7 @@ class JobPlugins:
             return await connect_sink(self._host.ask, self.job, index, self._add_notices, self.drain_job)
         table = self.spec.sink[index]
         if self.writes_to_buffer:
-            return BufferSink(self.job, self._host.ask, table)
+            return BufferSink(self.job, self._host.ask, table, self._note_reload)
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
             await self._refuse_own_tables(table)
@@ -322,6 +324,9 @@ class JobPlugins:
                 return sink
         return await self._initialize_sink(table)
 
+    def _note_reload(self) -> None:
+        self._is_reload = True
+
     async def read_sink_content(self, index: int) -> SinkContent:
         """Describe what a destination holds, without changing it."""
         sink = await self.create_sink(index)
@@ -332,7 +337,7 @@ class JobPlugins:
 
     async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
         """A connection may have changed since the task was checked."""
-        if self.job.key.kind not in ("plan", "solo", "shard"):
+        if self.job.key.kind not in ("plan", "solo", "shard") or self.job.site:
             return
         source = self.spec.source
         remedy = explain_own_tables(source)
@@ -361,9 +366,21 @@ class JobPlugins:
                 return True
         return False
 
-    def drop_site_field(self, key: Sequence[str]) -> list[str]:
+    def names_site_in_key(self, stream: str = "") -> bool:
+        """Check whether the task file of a site has `_site` in a key. There it means the name of the site."""
+        whole = self._task_spec
+        keys = [merge_stream_rules(whole, self.stream_name or stream).key, *(table.get("key") for table in whole.sink)]
+        return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
+
+    def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
         """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
-        return [name for name in key if name != SITE or not self.writes_to_buffer]
+        return [name for name in key if name != SITE or not self.names_site_in_key(stream)]
+
+    def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
+        """Return a key as a site sends it, which is with another name for a column `_site` of the source."""
+        if not self.writes_to_buffer or self.names_site_in_key():
+            return tuple(key)
+        return tuple(rename_reserved_field(name, key) if is_site_field(name) else name for name in key)
 
     @property
     def follows_log(self) -> bool:
@@ -531,7 +548,7 @@ class JobPlugins:
 
     def _build_change_context(self) -> ChangeContext:
         changes = build_change_context(self.job, self.spec, self.registry)
-        return msgspec.structs.replace(changes, admit_table=self.binder.admit_table)
+        return msgspec.structs.replace(changes, admit_table=self.binder.admit_table, is_reload=self._is_reload)
 
     @property
     def has_typed_sinks(self) -> bool:
@@ -623,7 +640,7 @@ class JobPlugins:
             token=job.token,
             stream=self.stream,
             generation=job.generation,
-            key=table.get("key", ()),
+            key=self.name_site_key(key) if (key := table.get("key", ())) and self.writes_to_buffer else key,
             mode=table.get("mode") or self._choose_default_mode(index),
             resume=job.resume,
             replaces=self._should_replace(index),

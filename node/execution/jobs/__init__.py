@@ -9,6 +9,7 @@
     diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair
+    diff_site          stands for a site in a comparison, whose `source_server` reads the source there
     steps              runs SQL and programs after a run was published
     site_mirrors       counts the rows of a site in the mirrors that the receiver writes
     sink_server        runs a sink for a job on another node

@@ -1,9 +1,11 @@
 """Plans a comparison, and runs one of its shards. What cannot be compared is part of the result, and not a failure.
 
-The plan has shards for each stream and sink: ranges of the key if it is an integer, and otherwise a single one. The
-position of a finished shard is its result, a `StreamDiff`. An interrupted shard starts again.
+The plan has shards for each stream and sink: ranges of the key if it is an integer, and otherwise a single one. A task
+with `sites` has one shard for each stream of each site. The position of a finished shard is its result, a `StreamDiff`.
+An interrupted shard starts again.
 """
 
+import asyncio
 import contextlib
 import itertools
 import time
@@ -23,11 +25,11 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_record
 from node.execution.jobs.diff_recheck import RowChecker, count_kinds, identify_row
 from node.execution.jobs.diff_rows import StreamRows
+from node.execution.jobs.diff_site import SiteRows, SiteSubject
 from node.execution.jobs.diff_subject import Subject
-from node.execution.jobs.planning import collects_several_streams
 from node.execution.jobs.repair_risk import find_repair_loss, require_current_state
 from node.spec import streams
-from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable
+from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable, format_part, parse_part
 from plugins.diff import results
 from plugins.diff.comparison import MAX_KEPT_KEYS
 from state.facts import make_shard_key, split_shard_key
@@ -38,6 +40,8 @@ MAX_SHARD_BYTES = 400 << 10
 """The keys in the results of all shards, and of one. Each replica stores them, and they must fit into a message."""
 MAX_PASSES = 3
 """How often a shard is compared without any repair, if it has more candidates than can be checked at once."""
+MAX_ASKED_SITES = 16
+"""The sites that a plan asks for their streams at the same time."""
 RESTORED_ROWS = (
     "the repair has written missing rows again, including any that were erased or had expired; if you have erased "
     "some, delete them in the source and repeat `collect task erase`"
@@ -71,16 +75,20 @@ class DiffJob:
         if self._job.plan is None:
             return {"state": "done"}
         name, part = split_shard_key(self._job.key.shard)
-        result = StreamDiff(name=name, sink=int(part.partition("-")[0]))
+        index, site = parse_part(part)
+        result = StreamDiff(name=name, sink=index, site=site)
         subject = Subject(self._plugins, name)
         await subject.refresh()
         try:
-            async with self._open_stream(subject, name, result.sink) as rows:
+            if error := self._job.plan.end.get("error"):
+                raise Permanent(error)
+            async with self._reach_site(subject, site) as subject, self._open_stream(subject, name, index) as rows:
                 await self._compare_shard(subject, rows, self._job.plan, result)
         except Permanent as error:
             result.error = self._describe_error(error, self.step)
         findings = {DIFFERENT: result.remaining, REPAIRED: result.repaired, NOT_COMPARED: int(bool(result.error))}
-        changed = {f"{name}: {cause}": (count, "", False) for cause, count in findings.items() if count}
+        label = " at ".join(filter(None, (name, site)))
+        changed = {f"{label}: {cause}": (count, "", False) for cause, count in findings.items() if count}
         position = mask_record(msgspec.to_builtins(result), self._plugins.secret_values)
         return {"state": "done", "position": position, "counts": JobCounts(read=self._read, changed=changed)}
 
@@ -93,17 +101,25 @@ class DiffJob:
             self._emit(JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, counts=counts))
 
     @contextlib.asynccontextmanager
+    async def _reach_site(self, subject: Subject, site: str) -> AsyncIterator[Subject]:
+        """Yield the task as it is at a site; without a site, the subject itself."""
+        if not site:
+            yield subject
+            return
+        async with contextlib.aclosing(SiteSubject(subject, site)) as remote:
+            await remote.connect()
+            yield remote
+
+    @contextlib.asynccontextmanager
     async def _open_stream(self, subject: Subject, name: str, index: int) -> AsyncIterator[StreamRows]:
-        task = subject.task
         self._rows = None
-        if not subject.build_plugins().captures_changes:
-            state = task.streams.get(name)
-            if not (state and state.published if name else task.copied_at is not None):
-                raise Permanent("no run has copied it yet", code="not-comparable")
-        elif self._job.plan is not None:
-            await subject.require_live_table()
+        if self._job.plan is not None or not subject.build_plugins().captures_changes:
+            await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
-            self._rows = StreamRows(subject, name, index, self._count_rows)
+            if isinstance(subject, SiteSubject):
+                self._rows = SiteRows(subject, name, self._count_rows)
+            else:
+                self._rows = StreamRows(subject, name, index, self._count_rows)
             await self._rows.open(stack)
             yield self._rows
 
@@ -114,47 +130,49 @@ class DiffJob:
         subject = Subject(self._plugins)
         await subject.refresh()
         plugins = subject.build_plugins()
-        parts = list[tuple[str, int | None, int | None]]()
         if reason := explain_incomparable(plugins.registry.get_source(plugins.source)):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
-        for name, index in itertools.product(await self._list_streams(subject), range(len(plugins.spec.sink))):
+        parts = await (self._plan_streams(subject) if plugins.spec.sites is None else self._plan_sites(subject))
+        size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
+        return tuple(ShardPlan(key=key, end={**end, "bytes": size}) for key, end in parts.items())
+
+    async def _plan_streams(self, subject: Subject) -> dict[str, dict[str, Any]]:
+        sinks = range(len(subject.build_plugins().spec.sink))
+        parts = {}
+        for name, index in itertools.product(await _select_streams(subject), sinks):
             cuts = []
             with contextlib.suppress(CollectError):  # its shard reports the error
                 async with self._open_stream(subject, name, index) as rows:
                     cuts = await rows.split_key(self._job.hints.get("shards", 1))
-            ranges = enumerate(itertools.pairwise([None, *cuts, None]))
-            parts += [(make_shard_key(name, f"{index}-{number}"), low, high) for number, (low, high) in ranges]
-        size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
-        return tuple(ShardPlan(key=key, end={"above": low, "up_to": high, "bytes": size}) for key, low, high in parts)
+            for number, (low, high) in enumerate(itertools.pairwise([None, *cuts, None])):
+                parts[make_shard_key(name, format_part(index, number))] = {"above": low, "up_to": high}
+        return parts
 
-    async def _list_streams(self, subject: Subject) -> list[str]:
-        plugins = subject.build_plugins()
-        patterns = subject.comparison.streams
-        source = await plugins.create_source()
-        try:
-            is_single = not (plugins.captures_changes or collects_several_streams(plugins, source))
-            names = [""] if is_single else await source.list_streams()
-        finally:
-            await source.shutdown()
-        label = streams.get_stream_label(plugins.spec.source, type(source))
-        names = [name for name in names if not streams.merge_stream_rules(plugins.spec, name).skip]
-        for pattern in patterns:
-            if not any(streams.matches_stream(pattern, name or label) for name in names):
-                known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
-                raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
-        if not names:
-            raise Permanent("the source has no stream to compare", code="no-stream")
-        return [
-            name for name in names if any(streams.matches_stream(pattern, name or label) for pattern in patterns or "*")
-        ]
+    async def _plan_sites(self, subject: Subject) -> dict[str, dict[str, Any]]:
+        """A site that does not name its streams gets one shard, which reports the error."""
+        sites = [site for site in subject.task.sites if subject.comparison.site in ("", site)]
+        if not sites:
+            raise Permanent("no site runs the task; `collect sites` lists their labels", code="not-comparable")
+        turns = asyncio.Semaphore(MAX_ASKED_SITES)
+
+        async def plan_site(site: str) -> dict[str, dict[str, Any]]:
+            part = format_part(0, 0, site)
+            try:
+                async with turns, self._reach_site(subject, site) as remote:
+                    return {make_shard_key(name, part): {} for name in await _select_streams(remote)}
+            except CollectError as error:
+                return {make_shard_key("", part): {"error": self._describe_error(error, "")}}
+
+        return {key: end for parts in await asyncio.gather(*map(plan_site, sites)) for key, end in parts.items()}
 
     # ---- one shard
 
     async def _compare_shard(self, subject: Subject, rows: StreamRows, shard: ShardPlan, result: StreamDiff) -> None:
-        part = RowSelection(above=shard.end["above"], up_to=shard.end["up_to"])
+        part = RowSelection(above=shard.end.get("above"), up_to=shard.end.get("up_to"))
         size = shard.end["bytes"]
         if subject.comparison.quick:
-            result.rows, result.sink_rows = await rows.count_sides(part)
+            result.rows = await rows.count_source(part)
+            result.sink_rows = await rows.count_sink(part)
             if result.rows == result.sink_rows and not rows.rejected[0]:
                 return
             self._is_counting = not self._read
@@ -209,6 +227,23 @@ class DiffJob:
             result.columns |= dict.fromkeys(first.missing_columns, result.changed)
             result.notes.append(f"the sink has no column {', '.join(first.missing_columns)}")
         return None
+
+
+async def _select_streams(subject: Subject) -> list[str]:
+    """List the streams that the comparison is about. Raises Permanent for a pattern without a match."""
+    plugins = subject.build_plugins()
+    patterns = subject.comparison.streams
+    label = streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source))
+    names = [name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.spec, name).skip]
+    for pattern in patterns:
+        if not any(streams.matches_stream(pattern, name or label) for name in names):
+            known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
+            raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
+    if not names:
+        raise Permanent("the source has no stream to compare", code="no-stream")
+    return [
+        name for name in names if any(streams.matches_stream(pattern, name or label) for pattern in patterns or "*")
+    ]
 
 
 async def _list_repair_losses(

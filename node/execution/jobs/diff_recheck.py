@@ -12,15 +12,14 @@ and has stayed the same on one side: then the copy does not follow it. Otherwise
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Record, ordering
+from collect_node.plugin import Batch
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.values import to_json_value
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from plugins.diff.comparison import compare_batches
@@ -112,10 +111,10 @@ class RowChecker:
         self.rejected = self._rows.rejected if selection is self._part else self.rejected
         for is_wide in (False, True):
             pending = result.counts.get("missing", 0) + result.counts.get("changed", 0)
-            if not pending or (is_wide and not newer) or not (keeps := self._build_cursor_filter(is_wide=is_wide)):
+            if not pending or (is_wide and not newer) or not self._rows.has_cursor_filter(is_wide=is_wide):
                 break
             narrowed = self._narrow_selection(result.differences)
-            old = await self._compare_sides(narrowed, self._rows.read_source(narrowed, keeps))
+            old = await self._compare_sides(narrowed, self._rows.read_source(narrowed, is_wide=is_wide))
             counts = {
                 kind: (old if kind in ("missing", "changed") else result).counts.get(kind, 0) for kind in result.counts
             }
@@ -126,33 +125,6 @@ class RowChecker:
             newer += max(0, pending - counts.get("missing", 0) - counts.get("changed", 0))
             result = replace(result, counts=counts, differences=differences, columns=old.columns)
         return result, newer
-
-    def _build_cursor_filter(self, *, is_wide: bool) -> Callable[[Record], bool] | None:
-        """Select the rows that an incremental task has collected.
-
-        `is_wide`: the table is in use, so also leave out the rows that may have come late: those within `lag`, and
-        those in the same second or on the same day as the cursor, if the field is no more precise.
-        """
-        task = self._subject.task
-        section = self._rows.plugins.spec.incremental
-        state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
-        if section is None:
-            return None
-        cursor = state.cursor if state else task.cursor
-        if is_wide:
-            key = ordering.to_sort_key(cursor)
-            is_coarse = key is not None and key[0] == ordering.INSTANT and key[1] % 10**9 == 0
-            if key is None or not (section.lag or is_coarse):
-                return None
-            cursor = ordering.move_back(cursor, float(section.lag)) if section.lag else cursor
-        is_newer = ordering.build_cursor_filter(cursor, inclusive=is_wide)
-        is_wanted = ordering.build_cursor_filter(section.start, inclusive=True)
-
-        def keeps(record: Record) -> bool:
-            value = to_json_value(ordering.get_field(record, section.field))
-            return value is None or (not is_newer(value) and is_wanted(value) is not False)
-
-        return keeps
 
     async def confirm_differences(
         self, differences: Sequence[RowDifference]

@@ -1,7 +1,7 @@
 """Reads the rows of one stream: from the source as a run would write them, and from a sink."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -18,9 +18,11 @@ from collect_node.plugin import (
     Schema,
     Source,
     Stream,
+    ordering,
 )
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.types import INTEGER_RANGES
+from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.jobs.diff_subject import Subject
@@ -36,6 +38,7 @@ class StreamRows:
 
     Attributes:
         key: The fields that identify a row after the transforms.
+        mode: How the sink stores the rows; see `CopyContext`.
         ignored: The fields that differ from run to run.
         filters_by_time: A filter depends on the start of the run.
         seeks: The source can read the rows with some values of `key`, without reading the others.
@@ -54,17 +57,10 @@ class StreamRows:
         self._index = index
         self._on_read = on_read
         self.plugins = plugins = subject.build_plugins(name)
-        steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, name).transform]
-        self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
-        load_ms = subject.task.load_ms or plugins.job.load_ms  # now() means what it meant in the last run
-        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.job, load_ms=load_ms)))
         self.key: Sequence[str] = ()
-        stream = plugins.stream or name
-        is_one_run = plugins.job.mode == "full" and plugins.spec.sink[index].get("mode", "replace") == "replace"
-        self.ignored = streams.list_run_fields(
-            stream, self._steps, knows_start=is_one_run and bool(subject.task.load_ms)
-        )
-        self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
+        self.mode = ""
+        self.ignored: Collection[str] = ()
+        self.filters_by_time = False
         self.seeks = False
         self.rejected = (0, "")
         self.step = ""
@@ -74,29 +70,45 @@ class StreamRows:
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
+        await self.open_source(stack)
         plugins = self.plugins
-        table = self.plugins.spec.sink[self._index]
+        table = plugins.spec.sink[self._index]
         if streams.has_placeholder(table) and not plugins.captures_changes:
+            self.step = ""
             raise Permanent("the task collects its streams as one, and its sink separates them", code="not-comparable")
-        self.source = await plugins.create_source()
-        self.step = self._source_step
-        stack.push_async_callback(self.source.shutdown)
-        await self._transforms.open()
-        await self._choose_key()
         self.step = self._sink_step
         if obstacle := explain_incomparable_sink(table, plugins.registry, changes=plugins.captures_changes):
             raise Permanent(obstacle, code="not-comparable")
         sink = await plugins.create_sink(self._index)
         stack.push_async_callback(sink.shutdown)
         self.sink = require_capability(sink, Comparable)
-        mode = table.get("mode") or ("replace" if plugins.job.mode == "full" else "append")
         self.context = CopyContext(
-            task=plugins.key.task, stream=plugins.stream or self._name, key=self.key, mode=mode,
+            task=plugins.job.key.task, stream=plugins.stream or self._name, key=self.key, mode=self.mode,
             changes=plugins.captures_changes,
         )  # fmt: skip
-        repeats_rows = mode == "append" and plugins.job.mode == "full"
+        repeats_rows = self.mode == "append" and plugins.job.mode == "full"
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
         self.step = ""
+
+    async def open_source(self, stack: contextlib.AsyncExitStack) -> None:
+        """Connect to the source only, and set the attributes that describe its rows."""
+        plugins = self.plugins
+        task = self._subject.task
+        steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, self._name).transform]
+        self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
+        load_ms = task.load_ms or plugins.job.load_ms  # now() means what it meant in the last run
+        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.job, load_ms=load_ms)))
+        stream = plugins.stream or self._name
+        is_full = plugins.job.mode == "full"
+        self.mode = plugins.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
+        knows_start = is_full and self.mode == "replace" and bool(task.load_ms)
+        self.ignored = streams.list_run_fields(stream, self._steps, knows_start=knows_start)
+        self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
+        self.source = await plugins.create_source()
+        self.step = self._source_step
+        stack.push_async_callback(self.source.shutdown)
+        await self._transforms.open()
+        await self._choose_key()
 
     async def _choose_key(self) -> None:
         """Use the key of the sink, or else the primary key of the source."""
@@ -131,7 +143,7 @@ class StreamRows:
 
     async def explain_uncompared_columns(self, foreign: Sequence[str]) -> dict[str, str]:
         """Map each column that a comparison leaves out to the reason. `foreign`: those that only the copy has."""
-        unread = await self._reader.list_unread_columns(self._name) if self._reader else {}
+        unread = await self.list_unread_columns()
         varying = dict.fromkeys(sorted(self.ignored), "each run gives it another value")
         inexact = await self._explain_composite_columns() | self._explain_array_columns()
         return inexact | dict.fromkeys(foreign, "only the sink has it") | varying | unread
@@ -153,18 +165,22 @@ class StreamRows:
         table = streams.fill_stream_name(self.plugins.spec.sink[self._index], self.context.stream)["table"]
         return explain_other_fields(given.get(self._name) or next(iter(given.values()), []), stored.get(table, []))
 
-    async def count_sides(self, part: RowSelection) -> tuple[int, int]:
-        """Count the rows of the source and of the copy, in their servers if possible."""
+    async def list_unread_columns(self) -> dict[str, str]:
+        return await self._reader.list_unread_columns(self._name) if self._reader else {}
+
+    async def count_source(self, part: RowSelection) -> int:
+        """Count the rows of the source, in its server if possible."""
         self.step = self._source_step
-        source = await self._counter.count_rows(self._name) if self._counter else None
-        self.step = self._sink_step
-        stored = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
+        count = await self._counter.count_rows(self._name) if self._counter else None
         self.step = ""
-        if source is None:
-            source = sum([len(batch.records) async for batch in self.read_source(part)])
-        if stored is None:
-            stored = sum([len(batch.records) async for batch in self.read_sink(part)])
-        return source, stored
+        return sum([len(batch.records) async for batch in self.read_source(part)]) if count is None else count
+
+    async def count_sink(self, part: RowSelection) -> int:
+        """Count the rows of the copy, in its server if possible. That would include the rows of other sites."""
+        self.step = self._sink_step
+        count = await self.sink.count_copy(self.context) if part == ALL_ROWS and not self.plugins.job.site else None
+        self.step = ""
+        return sum([len(batch.records) async for batch in self.read_sink(part)]) if count is None else count
 
     async def split_key(self, count: int) -> list[int]:
         """Return the values of the key at which the stream can be cut into about this many shards."""
@@ -173,10 +189,42 @@ class StreamRows:
             return []
         return await require_capability(self.source, ReadsByKey).split_rows(self._name, count)
 
-    async def read_source(
-        self, selection: RowSelection, keeps: Callable[[Record], bool] | None = None
-    ) -> AsyncGenerator[Batch, None]:
-        """Yield at least the selected rows, after the transforms. `keeps`: filters the rows before them."""
+    def has_cursor_filter(self, *, is_wide: bool) -> bool:
+        return self._build_cursor_filter(is_wide=is_wide) is not None
+
+    def _build_cursor_filter(self, *, is_wide: bool) -> Callable[[Record], bool] | None:
+        """Select the rows that an incremental task has collected.
+
+        `is_wide`: the table is in use, so also leave out the rows that may have come late: those within `lag`, and
+        those in the same second or on the same day as the cursor, if the field is no more precise.
+        """
+        task = self._subject.task
+        section = self.plugins.spec.incremental
+        state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
+        if section is None:
+            return None
+        cursor = state.cursor if state else task.cursor
+        if is_wide:
+            key = ordering.to_sort_key(cursor)
+            is_coarse = key is not None and key[0] == ordering.INSTANT and key[1] % 10**9 == 0
+            if key is None or not (section.lag or is_coarse):
+                return None
+            cursor = ordering.move_back(cursor, float(section.lag)) if section.lag else cursor
+        is_newer = ordering.build_cursor_filter(cursor, inclusive=is_wide)
+        is_wanted = ordering.build_cursor_filter(section.start, inclusive=True)
+
+        def keeps(record: Record) -> bool:
+            value = to_json_value(ordering.get_field(record, section.field))
+            return value is None or (not is_newer(value) and is_wanted(value) is not False)
+
+        return keeps
+
+    async def read_source(self, selection: RowSelection, *, is_wide: bool | None = None) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows, after the transforms.
+
+        `is_wide`: if it is given, leave out the rows beyond the cursor; see `_build_cursor_filter`.
+        """
+        keeps = None if is_wide is None else self._build_cursor_filter(is_wide=is_wide)
         letters = DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields)
         reason = ""
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:

@@ -12,6 +12,7 @@ from node.core.protocol.jobs import JobKey
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.planning import collects_several_streams
 from node.problems import Refused
 from node.spec.companions import read_comparison
 
@@ -66,6 +67,25 @@ class Subject:
         if stream is not None and (state := task.streams.get(stream)) is not None:
             job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)
         return self.companion.derive_plugins(replace(job, since=None, schema=None))
+
+    async def list_streams(self) -> list[str]:
+        """Ask the source for its streams. A task that collects a single one has only ""."""
+        plugins = self.build_plugins()
+        source = await plugins.create_source()
+        try:
+            is_single = not (plugins.captures_changes or collects_several_streams(plugins, source))
+            return [""] if is_single else await source.list_streams()
+        finally:
+            await source.shutdown()
+
+    async def require_copy(self) -> None:
+        """Raise Permanent unless the stream has been copied."""
+        if self.build_plugins().captures_changes:
+            await self.require_live_table()
+            return
+        state = self.task.streams.get(self.stream or "")
+        if not (state and state.published if self.stream else self.task.copied_at is not None):
+            raise Permanent("no run has copied it yet", code="not-comparable")
 
     @property
     def can_catch_up(self) -> bool:

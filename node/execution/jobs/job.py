@@ -4,8 +4,8 @@ Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publ
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
-they lack. "receive" stores what a site delivers, and "serve" runs a sink for a job on another node. These belong to no
-run; see `job_calls`.
+they lack. "receive" stores what a site delivers, "serve" runs a sink for a job on another node, and "serve-source"
+reads the source of a site for a comparison. These belong to no run; see `job_calls`.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -30,6 +30,7 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import SlotSize
+from collect_node.plugin.errors import LogAhead
 from node.core.protocol.jobs import (
     FixedPlan,
     Job,
@@ -54,6 +55,7 @@ from node.execution.pipeline.empty_input import refuse_empty_result
 from node.execution.pipeline.first_run import DeferredSinks, may_commit_first_run
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
+from node.remote.buffer_calls import ReportLogGap
 from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
@@ -139,6 +141,8 @@ class JobRun:
             self._pipeline.on_tick(now)
 
     async def _dispatch_job(self) -> dict[str, Any]:
+        if self.job.key.kind == "serve-source":
+            return await self._serve_source()
         if is_companion(self.plugins.spec):
             return await self._compare_task()
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
@@ -197,6 +201,12 @@ class JobRun:
             return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
         finally:
             self._step = job.step
+
+    async def _serve_source(self) -> dict[str, Any]:
+        from node.execution.jobs.source_server import SourceServer
+
+        await SourceServer(self.plugins, self.control).serve_requests()
+        return {"state": "stopped" if self.control.stop_reason else "done"}
 
     async def _serve_sink(self) -> dict[str, Any]:
         from node.execution.jobs.sink_server import SinkServer
@@ -301,7 +311,12 @@ class JobRun:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
         sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
         self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
-        await pipeline.run()
+        try:
+            await pipeline.run()
+        except LogAhead:
+            if self.plugins.writes_to_buffer and self._host.ask is not None:
+                await self._host.ask(ReportLogGap(self.plugins.spec.sink[0]["task"], self.job.generation))
+            raise
         if not pipeline.done:
             return self._describe_early_stop()
         if publish and not pipeline.published:

@@ -28,6 +28,9 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
     place = differences.name or str(
         table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
     )
+    if plugins.job.site:
+        effect = f"the repair would delete rows of the site {plugins.job.site} that its source does not have"
+        return Loss(effect=effect, tables=(place,), rows=differences.extra) if differences.extra else None
     identity = None
     if plugins.get_sink_traits(differences.sink).has(Verifiable):
         identity = decode_identity((await plugins.read_sink_content(differences.sink)).history.identity)
@@ -51,7 +54,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
 
 async def require_current_state(plugins: JobPlugins, index: int) -> None:
     """Raise Permanent if an older version has written the sink. A confirmation does not allow its repair."""
-    if plugins.get_sink_traits(index).has(Verifiable):
+    if plugins.get_sink_traits(index).has(Verifiable) and not plugins.job.site:
         decode_identity((await plugins.read_sink_content(index)).history.identity)
 
 

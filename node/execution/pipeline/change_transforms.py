@@ -206,7 +206,7 @@ class TableTransforms(TracedTransforms):
             remedy = "set key to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
-        return tuple(spellings.get(name.casefold(), name) for name in self._plugins.drop_site_field(key))
+        return tuple(spellings.get(name.casefold(), name) for name in self._plugins.drop_site_field(key, rows.stream))
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Bind the names of a table without transforms, and hold back its new columns."""

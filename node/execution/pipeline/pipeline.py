@@ -429,6 +429,8 @@ class Pipeline:
         for filtered in self._filtered_rows:
             unique_keys = self._source.unique_keys if self._source else ()
             transformed, removal = await filtered.find_removals(batch, transformed, rejected, unique_keys)
+            if removal is not None and self._plugins.writes_to_buffer:
+                removal = free_site_field(removal, self._plugins)
             await self._sinks.remove_rows(filtered.indexes, removal)
         self._record_stage_time("transforms")
         if self._first_pass:

@@ -1,15 +1,15 @@
 """Keeps the values of a field whose name the task needs for one of its own, such as `_change` or `_site`."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, Schema
-from collect_node.plugin.context import SITE
+from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
+from collect_node.plugin.changes import PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.tables import RESERVED_NAME, rename_reserved_field
+from collect_node.plugin.tables import RESERVED_NAME, is_site_field, rename_reserved_field
+from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS
 from node.execution.host.plugins import JobPlugins
-from node.spec import streams
 
 
 def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: JobPlugins | None) -> Batch:
@@ -33,20 +33,35 @@ def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: Job
 def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
     """Rename the field `_site` of a batch that a site is about to send, because the main mesh sets that field.
 
-    Raises Permanent if the field is part of a key, or is spelled in another case.
+    Raises Permanent if the key of the sink would not name the renamed field.
     """
     passed = plugins.job.passed
-    if passed and passed[batch.end - 1] >= len(plugins.spec.transform):  # the main mesh has returned this dead letter
+    if passed and passed[batch.end - 1] >= AFTER_ALL_TRANSFORMS - 1:  # a sink has refused it, so it was renamed before
         return batch
-    names = [name for name in list_batch_fields(batch) if name.strip().casefold() == SITE]
+    fields = list_batch_fields(batch)
+    names = {name: rename_reserved_field(name, fields) for name in fields if is_site_field(name)}
     if not names:
         return batch
-    rule = streams.merge_stream_rules(plugins.spec, plugins.stream_name or batch.stream)
-    keys = [batch.schema.key, rule.key or (), *(table.get("key") or () for table in plugins.spec.sink)]
-    if names != [SITE] or any(SITE in key for key in keys):
+    keys = [batch.schema.key, *(table.get("key") or () for table in plugins.spec.sink)]
+    is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
+    if is_misnamed or plugins.names_site_in_key(batch.stream):
+        name = [*names][-1]
         raise Permanent(
-            f"the source has a field {names[-1]}, which the name of the site would overwrite; add the transform "
-            f'`fields` with rename = {{ "{names[-1]}" = "source_site" }}',
+            f"the source has a field {name}, which the key cannot tell from the name of the site; add the transform "
+            f'`fields` with rename = {{ "{name}" = "source_site" }}',
             code="column",
         )
-    return rename_reserved_fields(batch, [SITE], plugins)
+    batch = rename_reserved_fields(batch, names, plugins)
+    schema = Schema(batch.schema.fields, tuple(names.get(name, name) for name in batch.schema.key))
+    if batch.change is not None and not {PREVIOUS_KEY, UNCHANGED}.isdisjoint(fields):
+        return replace(batch, schema=schema, records=[_rename_in_markers(record, names) for record in batch.records])
+    return replace(batch, schema=schema)
+
+
+def _rename_in_markers(record: Record, names: Mapping[str, str]) -> Record:
+    """Rename the fields where a change refers to them."""
+    if previous := record.get(PREVIOUS_KEY):
+        record[PREVIOUS_KEY] = {names.get(name, name): value for name, value in previous.items()}
+    if unchanged := record.get(UNCHANGED):
+        record[UNCHANGED] = [names.get(name, name) for name in unchanged]
+    return record

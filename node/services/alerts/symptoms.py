@@ -153,7 +153,8 @@ def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
     new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
     scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
     is_equal = new.state == "succeeded" and all(finding.endswith(REPAIRED) for finding in new.totals.changed)
-    covers = scope.streams in ([], needed.streams) and (needed.quick or not scope.quick)
+    has_rows = scope.streams in ([], needed.streams) and scope.site in ("", needed.site)
+    covers = has_rows and (needed.quick or not scope.quick)
     return is_equal and covers and new.started_ms > old.started_ms
 
 

@@ -35,7 +35,9 @@ from node.logs import get_logger
 from node.problems import Refused
 from node.security.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
 from node.service import ServiceHost
+from node.services.site_uplink.computer import read_marks
 from node.services.site_uplink.link import HttpsLink
+from node.services.site_uplink.readings import SourceReadings
 from node.services.site_uplink.reports import explain_log_risk
 from node.services.site_uplink.state import Invitation, SiteState, save_state
 from node.services.site_uplink.tasks import AssignedTasks
@@ -78,6 +80,7 @@ _ENDED = {
     "deleted": "the task {name} was deleted, but the site keeps {kept}. To deliver them, restore the task with "
     "`collect backup restore`",
 }
+_COPIED = "its data directory was copied from another computer or path, and the main mesh has not accepted it yet"
 _STOPPING = "stopping"
 """The reason to keep a task whose run may still commit. It raises no warning."""
 _HALTS = ("site-revoked", "site-fenced", "site-unknown")
@@ -93,6 +96,7 @@ class UpstreamAgent:
         self._link = link
         self._state = state
         self._tasks = AssignedTasks(host, state, self._save_state, self.announce_assignments)
+        self._readings = SourceReadings(host, link, self._tasks.find_local_task)
         self._report = SiteReport()
         self._sync_due = asyncio.Event()
         self._round_due = asyncio.Event()
@@ -111,6 +115,27 @@ class UpstreamAgent:
 
     def _save_state(self) -> None:
         save_state(self._host.data, self._host.secrets.cipher, self._state)
+
+    def note_start(self) -> None:
+        """Find out whether the data directory was moved or copied. Call `begin_instance` next, which saves that."""
+        state = self._state
+        marks = read_marks(self._host.data)
+        if state.marks is None or not state.marks.is_same_computer(marks):
+            state.computer = generate_instance()
+            state.is_copy = state.is_copy or state.is_running
+        if state.is_copy:
+            state.halted = state.halted or _COPIED
+        state.marks = marks
+        state.is_running = True
+
+    def note_stop(self) -> None:
+        self._state.is_running = False
+        with contextlib.suppress(OSError):  # it matters only if the data directory is moved
+            self._save_state()
+
+    @property
+    def is_halted(self) -> bool:
+        return bool(self._state.halted)
 
     def begin_instance(self) -> None:
         """Choose a new instance id, and save it before the main mesh can see it. Raises OSError."""
@@ -165,6 +190,7 @@ class UpstreamAgent:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._apply_forever())
             group.create_task(self._sync_forever())
+            group.create_task(self._readings.run())
             group.create_task(self._ask_sources_forever())
 
     # ---- local tasks
@@ -280,7 +306,14 @@ class UpstreamAgent:
             headers = build_site_headers(state.credential, self._instance)
             report = msgspec.structs.replace(self._report, at=time.time(), warnings=[*self._list_shared_warnings()])
             tasks = [assignment.task for assignment in state.assignments]
-            request = SyncRequest(report=report, previous=self._previous, digest=state.digest, tasks=tasks)
+            request = SyncRequest(
+                report=report,
+                previous=self._previous,
+                digest=state.digest,
+                tasks=tasks,
+                computer=state.computer,
+                is_copy=state.is_copy,
+            )
             try:
                 body = await self._link.post_json(SYNC_PATH, request, headers)
             except Refused as refused:
@@ -299,6 +332,7 @@ class UpstreamAgent:
                 self.forwarder.on_link_up()
             self._answered_at = read_boottime()
             self._outage = ""
+            self._readings.join_sessions(answer.readings)
             return answer.interval
 
     async def _enroll(self, invitation: Invitation) -> None:
@@ -338,7 +372,7 @@ class UpstreamAgent:
         state = self._state
         listed = answer.assignments
         urls = answer.urls[:MAX_URLS] or state.urls
-        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls}
+        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls, "is_copy": False}
         if listed is None:
             listed = [assignment for assignment in state.assignments if assignment.task not in state.orphans]
         else:

@@ -10,6 +10,9 @@ leaves no entry.
 Each commit carries the plan and the positions of its run, encrypted with a key that only the site has. When a restored
 site finds that the sink is further than it knows, it `rebases`: its task starts over, and its next run takes over that
 plan and those positions, just as another node would take over a shard.
+
+If there is no position to continue from, the site `reloads`: its task starts over too, but the log stays in its
+generation. For the sink, all rows then arrive as in any other run, and it keeps the rows that it keeps by design.
 """
 
 import contextlib
@@ -98,10 +101,13 @@ class Log(msgspec.Struct, kw_only=True):
     has had an entry, or a publication. `stale_generation`: jobs of this generation must wait, because the task is
     about to start over. `is_adopting`: until one is published, each new run takes over from `run`.
     `refreshes`: the full refreshes that the user had asked for when this generation began.
+    `is_reload_due`, `is_reload`: the next generation of the site's task, or the current one, is a reload.
+    `seen_reloads`: those that the user had asked for. `gap_generation`: see `ReportLogGap`.
 
     Delivery. `head`, `sequence`, `published`, `delivered`: the id and the number of the last commit that the sink has
     confirmed, the last run that it has published, and the run of that commit. `sink_generation`: the newest that it has
     reported. `offsets`: added to generation and run when they are sent. `accepts`: see `Begin`.
+    `may_accept`: the user has asked for a reload, which makes up for whatever the sink lacks.
     """
 
     created_ms: int
@@ -118,6 +124,10 @@ class Log(msgspec.Struct, kw_only=True):
     is_adopting: bool = False
     collected_at: float | None = None
     refreshes: int = 0
+    is_reload_due: bool = False
+    is_reload: bool = False
+    seen_reloads: int = 0
+    gap_generation: int | None = None
 
     head: str = ""
     sequence: int = 0
@@ -127,6 +137,7 @@ class Log(msgspec.Struct, kw_only=True):
     offsets: tuple[int, int] = (0, 0)
     accepts: bool = False
     seen_accepts: int = 0
+    may_accept: bool = False
 
     entries: int = 0
     records: int = 0
@@ -185,14 +196,18 @@ class Buffer:
 
     # ---- collection
 
-    def open_shard(self, call: OpenBuffer, definition: Definition, *, accepts: int, refreshes: int) -> ShardState:
-        """Begin the generation and the run of a shard if they are new, and return its checkpoint."""
+    def open_shard(self, call: OpenBuffer, definition: Definition, new: Log, *, refreshes: int) -> ShardState:
+        """Begin the generation and the run of a shard if they are new, and return its checkpoint.
+
+        `new`: the log if there is none yet.
+        """
         shard = call.shard
         key = (call.shard.task, call.shard.stream)
         self.abort_commit(shard)
-        with self.change_log(key, Log(created_ms=definition[0], seen_accepts=accepts)) as log:
+        with self.change_log(key, new) as log:
             if log.local_generation is None and call.continues:
                 log.local_generation = log.stale_generation = shard.generation
+                log.is_reload_due = True
                 log.notice = "the buffer was lost; what it had not delivered is read from the source again"
                 log.notice_at = time.time()
             if call.created_ms not in (None, log.local_created_ms or call.created_ms):  # it has lost its cursor
@@ -204,6 +219,8 @@ class Buffer:
                 log.refreshes = refreshes
             if shard.generation != log.stale_generation and not self._find_run(log, shard):
                 run = replace(msgspec.msgpack.decode(call.run, type=SiteRun), generation=log.generation)
+                if log.is_reload and run.task_mode == "incremental":
+                    run = replace(run, replaces=False)
                 self._begin_run(key, log, LocalRun(shard.run, run), is_replay=call.is_replay)
         self._require_run(self.logs[key], shard)
         return self._read_position(key, shard)
@@ -212,6 +229,9 @@ class Buffer:
         if log.local_generation is not None and local < log.local_generation:
             raise build_refusal(409, "superseded", "the task has started over since this run began")
         log.is_adopting = log.is_adopting and log.definition == definition
+        log.is_reload = log.is_reload_due and log.definition in (None, definition)
+        log.is_reload_due = False
+        log.gap_generation = None
         log.local_generation = local
         log.stale_generation = None
         log.definition = definition
@@ -219,9 +239,10 @@ class Buffer:
         if log.is_adopting and log.run is not None:
             self._rename_run(key, log, "")  # a new generation may use the same run ids
             return
-        log.generation = max(log.generation, log.sink_generation - log.offsets[0]) + 1
+        if not log.is_reload or log.generation < 0:
+            log.generation = max(log.generation, log.sink_generation - log.offsets[0]) + 1
+            log.has_begun = False
         log.run = None
-        log.has_begun = False
         log.has_published = False
         self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
 
@@ -368,8 +389,13 @@ class Buffer:
     # ---- delivery
 
     def list_entries(self, key: LogKey, limit: int) -> list[Entry]:
+        """List the oldest entries; with the limit -1, all."""
         query = "SELECT value FROM entries WHERE task = ? AND stream = ? ORDER BY number LIMIT ?"
         return [self._decode(value, Entry) for (value,) in self._db.execute(query, (*key, limit))]
+
+    def has_entry(self, key: LogKey, entry: str) -> bool:
+        query = "SELECT 1 FROM entries WHERE id = ? AND task = ? AND stream = ?"
+        return bool(self._db.execute(query, (entry, *key)).fetchone())
 
     def read_chunk(self, entry: str, after: int) -> tuple[int, bytes] | None:
         """Return the number and the data of an entry's next chunk. Raises Undecryptable if it is damaged."""
@@ -387,8 +413,7 @@ class Buffer:
         if isinstance(answer, SinkNotice):
             self.update_log(key, notice=answer.text, notice_at=time.time())
             return True
-        query = "SELECT 1 FROM entries WHERE id = ? AND task = ? AND stream = ?"
-        if not self._db.execute(query, (answer.id, *key)).fetchone():
+        if not self.has_entry(key, answer.id):
             return False
         with self.change_log(key) as log:
             for entry in self._iter_deleted_entries(key, log):
@@ -440,7 +465,7 @@ class Buffer:
         Args:
             key: The log.
             onto: Has the numbers of the sink, and as `run` the one to take over.
-            state: What to take over. None: nothing; a new generation replaces the site's records.
+            state: What to take over. None: nothing; the site reloads.
             notice: For the user. `{records}` stands for the number of deleted records.
 
         """
@@ -452,11 +477,19 @@ class Buffer:
             for shard, position in (state.shards or {} if state else {}).items():
                 self._write_position(key, "", shard, position)
             log.is_adopting = state is not None
+            log.is_reload_due = state is None
+            log.seen_reloads -= log.may_accept  # it is repeated
+            log.may_accept = False
             log.stale_generation = log.local_generation
             log.replay = None
             log.definition = state.definition if state else None
             log.notice = notice.format(records=f"{records:,}")
             log.notice_at = time.time()
+
+    def reload_log(self, key: LogKey, **fields: Any) -> None:
+        """Let the task read all rows again. The entries stay. `fields`: further changes of the log."""
+        stale = self.logs[key].local_generation
+        self.update_log(key, is_reload_due=True, is_adopting=False, stale_generation=stale, **fields)
 
     def remove_log(self, key: LogKey) -> None:
         with self._db:

@@ -52,6 +52,8 @@ ROOM_TIMEOUT = 8.0
 """Seconds for which a shard waits for room in the buffer, before it stops and is tried again."""
 MIN_COMMIT_LIMIT = 8 << 20
 """Bytes that one commit may have even if the buffer is smaller. A batch of the default size has less."""
+DELIVERY_POLL = 0.1
+"""Seconds between two looks at the buffer, while a comparison waits for its delivery."""
 REFRESH_INTERVAL = 120.0
 """Seconds after which a task that has not started over is asked again."""
 _TABLE_REFUSED = "table"
@@ -61,6 +63,10 @@ logger = get_logger(__name__)
 
 class Agent(Protocol):
     """The part of the site that keeps its tasks."""
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the site must not collect."""
 
     async def refresh_stream(self, task: str, stream: str, /) -> None:
         """Make a stream of a local task start over. Raises Refused."""
@@ -193,10 +199,12 @@ class Forwarder:
         return self._buffer, assignment
 
     @handles
-    async def _open_shard(self, call: calls.OpenBuffer) -> tuple[calls.ShardState, int]:
+    async def _open_shard(self, call: calls.OpenBuffer) -> calls.OpenedShard:
         shard = call.shard
         key = (call.shard.task, call.shard.stream)
         buffer, assignment = self._authorize_shard(shard)
+        if self._agent.is_halted:  # a clone would take the changes of its original
+            raise build_refusal(503, "buffer", "the site waits until the main mesh accepts it")
         discarded = 0
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
             discarded = buffer.logs[key].records
@@ -208,18 +216,14 @@ class Forwarder:
         refreshes = _count_stream_refreshes(assignment, key[1])
         definition = (assignment.created_ms, *shard.definition, refreshes)
         before = buffer.logs.get(key)
+        new = Log(created_ms=assignment.created_ms, seen_accepts=assignment.accepts, seen_reloads=assignment.reloads)
         try:
-            state = await self._call_buffer(
-                buffer.open_shard,
-                call,
-                definition,
-                accepts=assignment.accepts,
-                refreshes=assignment.refreshes + refreshes,
-            )
+            refreshes += assignment.refreshes
+            state = await self._call_buffer(buffer.open_shard, call, definition, new, refreshes=refreshes)
             if discarded:
                 notice = f"the task was created again, so the site has discarded {discarded:,} undelivered records"
                 await self._call_buffer(buffer.update_log, key, notice=notice, notice_at=time.time())
-            return state, self._limit
+            return calls.OpenedShard(state, self._limit, buffer.logs[key].is_reload)
         finally:
             self._has_new_log.set()
             if before and before.local_generation != shard.generation and key in self._deliveries:
@@ -273,6 +277,29 @@ class Forwarder:
         await self._call_buffer(buffer.publish_run, call.shard, replaces=call.replaces)
         self._wake_delivery(call.shard)
 
+    @handles
+    async def _report_log_gap(self, call: calls.ReportLogGap) -> None:
+        """The site reloads once the sink has confirmed its head. A restored site may find a later position there."""
+        key = (call.task, "")
+        if self._buffer is not None and (delivery := self._deliveries.get(key)):
+            await self._call_buffer(self._buffer.update_log, key, gap_generation=call.generation)
+            delivery.is_checked = False
+            delivery.wake.set()
+
+    @handles
+    async def _await_delivery(self, call: calls.AwaitDelivery) -> None:
+        key = (call.task, call.stream)
+        if (buffer := self._buffer) is None:
+            raise build_refusal(503, "buffer", self._error or "the buffer is not open yet")
+        entries = await self._call_buffer(buffer.list_entries, key, -1)
+        last = next((entry.id for entry in reversed(entries) if not _is_checkpoint(entry)), None)
+        while last is not None and await self._call_buffer(buffer.has_entry, key, last):
+            delivery = self._deliveries.get(key)
+            if delivery and delivery.failure and delivery.failure.code != "link":
+                detail = "the site cannot deliver its buffer, so rows are still on their way; see `collect sites show`"
+                raise build_refusal(409, "not-delivering", detail)
+            await asyncio.sleep(DELIVERY_POLL)
+
     def _wake_delivery(self, shard: calls.BufferedShard) -> None:
         if (delivery := self._deliveries.get((shard.task, shard.stream))) and delivery.failure is None:
             delivery.wake.set()
@@ -308,12 +335,14 @@ class Forwarder:
             await self._remove_log(buffer, key)
             return 0
         if log.stale_generation is not None:
-            return await self._refresh_task(delivery, log.stale_generation)
+            wait = await self._refresh_task(buffer, delivery, log.stale_generation)
+            if not entries:  # otherwise they are from before a reload
+                return wait
+        if await self._begin_reload(buffer, delivery, log):
+            return 0
         if not entries and (delivery.is_checked or log.delivered is None):
             return None
-        is_idle = entries and all(
-            entry.run.changes and entry.kind == "commit" and not entry.weight for entry in entries
-        )
+        is_idle = entries and all(map(_is_checkpoint, entries))
         if is_idle and delivery.is_checked and 0 < (wait := entries[0].at + IDLE_DELAY - time.time()) <= IDLE_DELAY:
             return wait
         try:
@@ -327,11 +356,40 @@ class Forwarder:
                 raise
         return 0
 
-    async def _refresh_task(self, delivery: _Delivery, generation: int) -> float:
+    async def _begin_reload(self, buffer: Buffer, delivery: _Delivery, log: Log) -> bool:
+        """Reload if the user has asked for it, or if the log of the source has a gap. Returns whether to look again."""
+        key = delivery.key
+        if key[0] not in self._assignments or (assignment := self._assignments[key[0]][0]).paused:
+            return False
+        if assignment.reloads != log.seen_reloads:
+            seen: dict[str, Any] = {"seen_reloads": assignment.reloads}
+            if assignment.reloads < log.seen_reloads:  # the main mesh was restored
+                await self._call_buffer(buffer.update_log, key, **seen)
+            elif recovery.can_reload(log) and self._is_replayable(key[0]):
+                await self._call_buffer(buffer.reload_log, key, **seen, may_accept=True)
+            else:
+                await self._call_buffer(
+                    buffer.update_log, key, **seen, notice=recovery.NOT_RELOADED, notice_at=time.time()
+                )
+            return True
+        if delivery.is_checked and log.gap_generation is not None and log.gap_generation == log.local_generation:
+            await self._call_buffer(buffer.reload_log, key, notice=recovery.RELOADED, notice_at=time.time())
+            logger.warning(recovery.RELOADED, task=key[0])
+            return True
+        return False
+
+    async def _refresh_task(self, buffer: Buffer, delivery: _Delivery, generation: int) -> float:
         task, stream = delivery.key
         asked, asked_at = delivery.refreshed
         if task in self._assignments and (asked != generation or time.monotonic() - asked_at >= REFRESH_INTERVAL):
-            await self._agent.refresh_stream(self._assignments[task][1], stream)
+            try:
+                await self._agent.refresh_stream(self._assignments[task][1], stream)
+            except Refused as refused:
+                if not (refused.problem.type.endswith("no-stream") and buffer.logs[delivery.key].may_accept):
+                    raise
+                # The table was removed from the task, so the reload does not concern it.
+                fields = {"stale_generation": None, "is_reload_due": False, "may_accept": False}
+                await self._call_buffer(buffer.update_log, delivery.key, **fields)
             delivery.refreshed = generation, time.monotonic()
         return REFRESH_INTERVAL
 
@@ -382,6 +440,8 @@ class Forwarder:
             await self._resolve_mismatch(buffer, delivery, mismatches[0])
         elif key in buffer.logs and not buffer.logs[key].entries:
             delivery.excused = []
+        if log.may_accept and entries and not mismatches and key in buffer.logs:
+            await self._call_buffer(buffer.update_log, key, may_accept=False)
         delivery.is_checked = True
 
     async def _stop_table(
@@ -437,7 +497,7 @@ class Forwarder:
             await self._call_buffer(buffer.rebase_log, key, onto, state, notice)
             self._has_room.set()
             logger.warning(buffer.logs[key].notice, task=key[0], stream=key[1])
-        elif verdict is Verdict.ACCEPT or self._has_accepted_sink(key[0], log):
+        elif verdict is Verdict.ACCEPT or (log.may_accept and log.entries) or self._has_accepted_sink(key[0], log):
             if entries := await self._call_buffer(buffer.list_entries, key, 1):
                 offsets = (
                     log.offsets if verdict is Verdict.BEHIND else recovery.compute_offsets(log, entries[0], mismatch)
@@ -458,7 +518,8 @@ class Forwarder:
 
     async def _accept_sink(self, buffer: Buffer, key: LogKey, **fields: Any) -> None:
         seen = self._assignments[key[0]][0].accepts if key[0] in self._assignments else 0
-        await self._call_buffer(buffer.update_log, key, accepts=True, published=0, seen_accepts=seen, **fields)
+        fields |= {"accepts": True, "published": 0, "seen_accepts": seen, "may_accept": False}
+        await self._call_buffer(buffer.update_log, key, **fields)
 
     async def _unblock_log(self, buffer: Buffer, delivery: _Delivery, failure: DeliveryFailed) -> bool:
         """Apply what the user has decided about a delivery that is blocked. Returns False if there is nothing."""
@@ -488,10 +549,13 @@ class Forwarder:
             raise DeliveryFailed(f"{failure}. {remedy}", failure.code, blocked=True, sealed=failure.sealed)
         if not failure.code.startswith("sink-"):
             return False
-        if self._has_accepted_sink(key[0], log):
+        if log.may_accept and not log.entries:  # its first commit is still to come
+            delivery.is_checked = True
+            return True
+        if log.may_accept or self._has_accepted_sink(key[0], log):
             await self._accept_sink(buffer, key)
             return True
-        raise _add_remedy(failure, self._assignments.get(key[0]), key[1], replayable=replayable)
+        raise _add_remedy(failure, self._assignments.get(key[0]), key[1], log, replayable=replayable)
 
     async def _may_discard_old_generations(self, buffer: Buffer, key: LogKey) -> bool:
         """Check that the user has asked for a full refresh since, or that the next run would replace the records."""
@@ -515,6 +579,11 @@ class Forwarder:
                 logger.warning(event, task=key[0], stream=key[1], records=log.records)
             await self._call_buffer(buffer.remove_log, key)
             self._has_room.set()
+
+
+def _is_checkpoint(entry: Entry) -> bool:
+    """Check whether an entry has only the position of an idle change stream."""
+    return entry.run.changes and entry.kind == "commit" and not entry.weight
 
 
 async def _iter_check_frames(log: Log) -> AsyncIterator[bytes]:
@@ -541,11 +610,13 @@ def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:
 
 
 def _add_remedy(
-    failure: DeliveryFailed, assigned: tuple[Assignment, str] | None, stream: str, *, replayable: bool
+    failure: DeliveryFailed, assigned: tuple[Assignment, str] | None, stream: str, log: Log, *, replayable: bool
 ) -> DeliveryFailed:
     command = _format_run_command(assigned)
     only = f" --stream {stream}" if stream else ""
     refresh = f" To collect everything again and replace the site's records, run `{command} --full-refresh{only}`."
+    if recovery.can_reload(log):
+        refresh = f" To read all rows again and keep the others in the sink, run `{command} --reload`.{refresh}"
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
     return DeliveryFailed(
         f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed

@@ -1,8 +1,9 @@
 """Sends the requests of a site to the main mesh: over HTTPS, to whichever of its nodes answers.
 
-A request has no overall time limit, because a large one may take long on a slow link. A dead link is noticed in two
-ways. The kernel ends a connection whose packets are not acknowledged. And the short requests of the agent have a time
-limit: if a node fails them, the deliveries that wait for that node are given up too.
+A request has no overall time limit, because a large one may take long on a slow link. A dead link is noticed in three
+ways. The kernel ends a connection whose packets are not acknowledged. A request that has been sent must be answered in
+time, which a silent proxy prevents. And if a node fails the requests of the agent, the deliveries that wait for that
+node are given up too.
 """
 
 import asyncio
@@ -28,8 +29,8 @@ from plugins.net import describe_os_error, enable_keepalive
 CONNECT_TIMEOUT = 15.0
 ANSWER_TIMEOUT = 30.0
 """Seconds of silence after which a request of the agent fails."""
-DELIVERY_TIMEOUT = 900.0
-"""The same for a delivery, which also waits for the sink."""
+DELIVERY_TIMEOUT = 60.0
+"""The same for a delivery. A node answers earlier even if the sink is slow, and the site then asks again."""
 MAX_UNACKNOWLEDGED_MS = 60_000
 MAX_ANSWER_BYTES = 32 << 20
 MAX_RETRY_AFTER = 3600.0

@@ -11,13 +11,19 @@ _CAUSE = "the site was restored from a disk image, was cloned, or was assigned t
 REBASED = (
     f"the sink has records that the site did not know of: {_CAUSE}. It continues from the position of the sink, and "
     "reads the {records} records of its buffer from the source again. If the source was restored too, run the task "
-    "with --full-refresh for this site"
+    "with --reload for this site"
 )
 ACCEPTED = (
     f"the sink has records that the site did not know of: {_CAUSE}. Its source gives each record only once, so it "
     "delivers its whole buffer, and some records may be stored twice"
 )
 RESTARTED = "the sink has records from another installation of this site; a new run replaces them"
+RELOADED = (
+    "the source has discarded changes that the sink does not have, because the site was restored or cloned, or has "
+    "lost its buffer. It loads all tables again. The sink keeps the rows that it keeps by design, but a history lacks "
+    "those changes"
+)
+NOT_RELOADED = "it was not reloaded, because it has no key and its rows would be stored twice"
 DISCARDED = (
     "the task has started over, and the sink did not take what the site had collected before. The site has discarded "
     "it (records: {records}). What the source no longer has, such as the changes of a history, is missing"
@@ -62,6 +68,14 @@ def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, r
     return Verdict.REBASE if is_last and state.shards is not None and state.run.task_mode != "range" else Verdict.AHEAD
 
 
+def can_reload(log: Log) -> bool:
+    """Check whether reading all rows again stores none of them twice, unless each run does so."""
+    run = log.run.run if log.run else None
+    return (
+        run is None or run.changes or run.task_mode == "full" or (run.task_mode, run.mode) == ("incremental", "upsert")
+    )
+
+
 def build_rebased_log(log: Log, mismatch: Mismatch, state: ResumeState | None) -> Log:
     """Build the log of a site that has delivered exactly what the sink has."""
     head = mismatch.head
@@ -69,11 +83,11 @@ def build_rebased_log(log: Log, mismatch: Mismatch, state: ResumeState | None) -
     onto.head = head.id
     onto.sequence = head.sequence
     onto.sink_generation = mismatch.generation
+    onto.has_begun = True
     if state is not None:
         onto.delivered = replace(state.run, generation=head.generation, number=head.run)
         onto.run = LocalRun("", onto.delivered, is_published=mismatch.is_published or state.is_replay)
         onto.has_published = onto.run.is_published
-        onto.has_begun = True
     return onto
 
 

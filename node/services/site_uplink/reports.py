@@ -59,8 +59,8 @@ _CAUSES = {
 }
 
 
-def redact_error(task: Task, code: str, text: str) -> str:
-    """Return what the main mesh may learn of an error."""
+def redact_error(task: Task, code: str, text: str, place: str = "") -> str:
+    """Return what the main mesh may learn of an error. `place`: where its text is, if the task does not show it."""
     spec = msgspec.json.encode(task.spec).decode()
     if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
         if code == "source-missing" and task.spec["source"].get("query"):
@@ -77,7 +77,9 @@ def redact_error(task: Task, code: str, text: str) -> str:
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
     if "--full-refresh" in text:
         cause += f"; `collect run {task.name} --site SITE --full-refresh` collects everything again"
-    return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
+    if "changes may be lost" in text:
+        cause += ", and so does --reload, which keeps the other rows of the sink"
+    return f"{cause}; the message may quote records, so it stays at the site: {place or _format_command('why', task)}"
 
 
 def _describe_stopped_tables(task: Task) -> Iterator[str]:

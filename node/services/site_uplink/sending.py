@@ -103,14 +103,15 @@ class Sender:
                 has_more = bool(frame)
             body = b"" if output.is_full else bytes(unsent[: self.request_bytes])
             del unsent[: len(body)]
-            reply = await self._post_body(body, query if has_more or unsent else {**query, "wait": "true"})
+            reply = await self.post_body(body, query if has_more or unsent else {**query, "wait": "true"})
             query |= {"session": reply.session, "number": str(int(query.get("number", 0)) + 1)}
             output = reply.output
             for message in reader.feed(output.data):
                 await on_message(message)
         return output
 
-    async def _post_body(self, body: bytes, query: dict[str, str]) -> wire.DeliveryReply:
+    async def post_body(self, body: bytes, query: dict[str, str]) -> wire.DeliveryReply:
+        """Send one request, and adapt `request_bytes`. Raises Refused and ConnectionError."""
         began = time.monotonic()
         is_slow = True
         try:

@@ -27,6 +27,7 @@ class UpstreamService(Service):
         self.agent.forwarder = self._forwarder = Forwarder(host, self._link, self.agent)
         self.parts = (self._forwarder, self.agent)
         if self._state.name:
+            self.agent.note_start()
             self.agent.begin_instance()
             self.agent.announce_assignments()
 
@@ -40,6 +41,9 @@ class UpstreamService(Service):
         allowed = ", ".join(config.upstream.connections) or "none; allow one with --allow-connection NAME"
         log.info("this node is a site", site=self._state.name, allowed_connections=allowed)
         context = build_client_context(self._state.authority, config.upstream.ca_file or config.network.ca_file)
-        async with self._link.open_session(context), asyncio.TaskGroup() as group:
-            group.create_task(self.agent.run())
-            group.create_task(self._forwarder.run(config.upstream.buffer_size))
+        try:
+            async with self._link.open_session(context), asyncio.TaskGroup() as group:
+                group.create_task(self.agent.run())
+                group.create_task(self._forwarder.run(config.upstream.buffer_size))
+        finally:
+            self.agent.note_stop()

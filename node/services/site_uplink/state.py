@@ -7,6 +7,7 @@ import msgspec
 from collect_node.schema.sites import Assignment
 from collect_node.schema.tasks import Task
 from node.files import CannotStart
+from node.services.site_uplink.computer import ComputerMarks
 from state.storage.cipher import Cipher, Undecryptable
 from state.storage.durable import replace_file
 
@@ -48,6 +49,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     - `tasks`: by their ids in the main mesh.
     - `removed`: tasks whose replication slots may still exist, by their local ids.
     - `orphans`: the `assignments` that the main mesh no longer lists, but that are kept, each with the reason.
+    - `computer`, `is_copy`: see `SyncRequest`. `marks`: those of that computer. `is_running`: it has not stopped yet.
     """
 
     name: str = ""
@@ -64,6 +66,10 @@ class SiteState(msgspec.Struct, kw_only=True):
     tasks: dict[str, LocalTask] = {}
     removed: dict[str, Task] = {}
     orphans: dict[str, str] = {}
+    computer: str = ""
+    marks: ComputerMarks | None = None
+    is_copy: bool = False
+    is_running: bool = False
 
 
 def load_state(data: Path, cipher: Cipher) -> SiteState:

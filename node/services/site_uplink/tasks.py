@@ -297,6 +297,11 @@ class AssignedTasks:
                 # That run only completes the plan that the sink has, which lacks whatever is newer.
                 await self._host.rpc.call_local(ChangeAssignedTask(task, "run", secrets.token_hex(8), {"queue": True}))
 
+    def find_local_task(self, task: str) -> Task | None:
+        """Return the local task for an id in the main mesh, unless the site refuses to run it."""
+        local = self._state.tasks.get(task)
+        return self.tasks.get(local.id) if local and task not in self.refusals else None
+
     def find_source(self, task: str) -> type[Source]:
         return self._host.registry.find_source(self.tasks[task].spec["source"]["plugin"]) or Source
 

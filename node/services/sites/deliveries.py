@@ -56,8 +56,9 @@ class DeliveryRoutes:
         ] = 0,
         *,
         wait: Annotated[bool, Param("Wait a few seconds for the sink to answer.")] = False,
+        gather: Annotated[bool, Param("After an answer, wait for further ones.")] = True,
     ) -> web.Response:
-        """Send a part of the buffer of a site to the sink of a task. Only sites use this operation."""
+        """Send a part of the buffer of a site to the sink of a task, or rows to a comparison. Only sites use it."""
         site = self._directory.authenticate_site(request)
         await self._directory.find_assigned_task(site, task)
         data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
@@ -65,7 +66,8 @@ class DeliveryRoutes:
         site = self._directory.authenticate_site(request)  # it may have been revoked or relabelled meanwhile
         assigned = await self._directory.find_assigned_task(site, task)
         session = session or await self._open_session(site.name, assigned)
-        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name, number, task))
+        call = ExchangeSession(session, data, wait, site.name, number, task)
+        output = await (self._exchange_data(call) if gather else self._host.rpc.call_local(call))
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
         reply = DeliveryReply(session, seal_error(output, self._host))

@@ -81,8 +81,9 @@ def build_fenced_error(site: SiteRecord) -> Refused:
         409,
         "site-fenced",
         f"another computer is connected as the site {site.name}: one of the two is a clone, or was restored from a "
-        "disk image. This one takes over when the other is offline; if both should run, give one of them its own "
-        "name with `collect sites add`",
+        "disk image. On the same computer, this one takes over when the other is offline. To replace another computer, "
+        f"start this one with a token from `collect sites add {site.name} --replace`. If both should run, give one of "
+        "them its own name with `collect sites add`",
     )
 
 

@@ -1,8 +1,10 @@
 """The routes with which a site joins, reports, and fetches its assignments.
 
 Only one process may act as a site: the registered instance. A process that names it among its predecessors was started
-from the same disk, and replaces it at once. Any other process is a clone or a restored disk image. It is refused until
-the registered instance is offline. If two nodes register one instance each, the records merge, and one is refused.
+from the same disk, and replaces it at once. Any other process on the same computer has a restored data directory. It is
+refused until the registered instance is offline. On another computer, only a data directory that was moved after the
+site had stopped is accepted: the original of a copy may only be cut off, and have records that nobody else has. If two
+nodes register one instance each, the records merge, and one is refused.
 """
 
 import asyncio
@@ -26,10 +28,11 @@ from collect_node.schema.sites import (
 )
 from node.api.request import read_body
 from node.api.route import post
-from node.calls import RecordAuditEntry
+from node.calls import RecordAuditEntry, handles
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
+from node.remote.session_calls import InviteSite
 from node.security.site_tokens import hash_credential
 from node.service import ServiceHost
 from node.services.sites.catalog import TaskCatalog
@@ -56,6 +59,10 @@ REPORT_BYTES_PER_SECOND = 512 << 10
 START_COST = 5.0
 START_BURST = 150.0
 """A site may register an instance every five seconds, and 30 at once. Each is written to the disks of all members."""
+INVITATION_SECONDS = 15.0
+"""For how long a site is told of a comparison's session. The comparison repeats its invitation while it waits."""
+INVITED_INTERVAL = 0.25
+"""Seconds between two reports of such a site. A comparison opens one session after the other."""
 
 S = TypeVar("S", bound=msgspec.Struct)
 log = get_logger(__name__)
@@ -87,6 +94,17 @@ class SiteExchange:
         self._started = read_boottime()
         self._late: dict[str, str] = {}
         """Site -> its previous instance, if that was refused once. The request may have been under way."""
+        self._invitations: dict[str, tuple[InviteSite, float]] = {}
+        """By session, each with the time at which it expires."""
+
+    @handles
+    async def _invite_site(self, call: InviteSite) -> None:
+        self._invitations[call.session] = call, read_boottime() + INVITATION_SECONDS
+
+    def _list_readings(self, site: str) -> dict[str, str]:
+        now = read_boottime()
+        self._invitations = {name: entry for name, entry in self._invitations.items() if entry[1] > now}
+        return {call.session: call.task for call, _ in self._invitations.values() if call.site == site}
 
     @post(ENROLL_PATH, open=True, body=EnrollRequest, problems=(503,), destroys=False)
     async def enroll_site(self, request: web.Request) -> EnrollAnswer:
@@ -144,7 +162,7 @@ class SiteExchange:
         body = _decode_body(await read_body(request), SyncRequest)
         site, _ = self._directory.identify_instance(request)
         if instance != site.instance:
-            site = await self._register_instance(site, instance, body.previous, request)
+            site = await self._register_instance(site, instance, body, request)
         now = time.time()
         assigned = {task.id for task in self._catalog.list_tasks(site)}
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
@@ -154,20 +172,25 @@ class SiteExchange:
             seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
         self._sightings.add(seen)
         assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])
+        readings = self._list_readings(site.name)
         return SyncAnswer(
             assignments=assignments,
             digest=digest,
             urls=choose_urls(site, self._host, self._sightings),
-            interval=self._directory.interval,
+            interval=INVITED_INTERVAL if readings else self._directory.interval,
+            readings=readings,
             ended=self._catalog.find_ended_tasks(site, body.tasks[:MAX_SITES]),
             at=now,
         )
 
     async def _register_instance(
-        self, site: SiteRecord, instance: str, previous: list[str], request: web.Request
+        self, site: SiteRecord, instance: str, body: SyncRequest, request: web.Request
     ) -> SiteRecord:
         """Make the instance the registered one, and return the new record. Raises Refused."""
-        is_stranger = bool(site.instance) and site.instance not in previous
+        is_stranger = bool(site.instance) and site.instance not in body.previous
+        if site.instance and body.computer != site.computer and (is_stranger or body.is_copy):
+            self._record_refusal(site, instance, request)
+            raise build_fenced_error(site)
         if is_stranger and await self._is_online(site):
             self._record_refusal(site, instance, request)
             raise build_fenced_error(site)
@@ -175,8 +198,9 @@ class SiteExchange:
             raise build_limit_error(site, "restarts too often", wait)
         taken_over = int(time.time()) if is_stranger else site.taken_over
         changed = replace(
-            site, starts=site.starts + 1, instance=instance, predecessor=site.instance, taken_over=taken_over
-        )
+            site, starts=site.starts + 1, instance=instance, predecessor=site.instance, taken_over=taken_over,
+            computer=body.computer,
+        )  # fmt: skip
         if self._records.find_site(site.name) == site:
             await self._host.share_records(self._records, changed)
         current = self._records.find_site(site.name)

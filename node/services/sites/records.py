@@ -48,7 +48,7 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
     `urls`: to dial in place of those of the nodes. `labels_version`: counts the changes of `labels`.
     `instance`: the process that may act as the site, which is its `starts`th. `predecessor`: the one before.
     `taken_over`: when an instance last registered that did not know its predecessor.
-    `tenant_epoch`: the epoch of its tenant when its token was issued.
+    `tenant_epoch`: the epoch of its tenant when its token was issued. `computer`: where `instance` runs.
     """
 
     name: str
@@ -68,6 +68,7 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
     predecessor: str = ""
     taken_over: int = 0
     tenant_epoch: int = 0
+    computer: str = ""
 
     @property
     def key(self) -> bytes:
@@ -97,9 +98,10 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
             revoked=any(copy.revoked for copy in (self, other) if copy.invitation == base.invitation),
         )
 
-    def _rank(self) -> tuple[int, bytes, bool, float, bytes, int, str, str, int]:
+    def _rank(self) -> tuple[int, bytes, bool, float, bytes, int, str, str, int, str]:
         enrollment = bool(self.credential), -self.enrolled, self.credential
-        return self.invitation, self.token, *enrollment, self.starts, self.instance, self.predecessor, self.taken_over
+        process = self.starts, self.instance, self.predecessor, self.taken_over, self.computer
+        return self.invitation, self.token, *enrollment, *process
 
 
 class SiteRecords(_LastingRecords[SiteRecord]):

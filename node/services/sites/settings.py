@@ -49,7 +49,7 @@ OFFLINE_AFTER = Setting(
     Timeout,
     30.0,
     "A site is offline if it was not seen for this long, and has missed three reports. Only then may a restored "
-    "disk image or a clone take its place.",
+    "disk image on the same computer take its place.",
     title="Sites are offline after",
 )
 REQUEST_RATE = Setting(

@@ -96,11 +96,12 @@ def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str
         yield (
             f"a second computer with this site's identity was refused at {_format_time(seen.refused_at)}, from "
             f"{seen.refused_address}: one of the two is a clone or a restored disk image; stop it, or add it as "
-            "another site"
+            f"another site. If the first computer is gone, start it with a token from `collect sites add {site.name} "
+            "--replace`"
         )
     if now - site.taken_over < WARNING_LIFE:
         yield (
-            f"a restored disk image or a clone took over at {_format_time(site.taken_over)}; it continues from what "
+            f"a restored disk image took over at {_format_time(site.taken_over)}; it continues from what "
             "the sinks have, and the earlier computer is refused"
         )
 

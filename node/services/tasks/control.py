@@ -562,7 +562,7 @@ class TaskChanger:
         options = call.arguments
         state = reader.get_state()[0]
         commands: list[Command]
-        if options.reload and call.action == "run":
+        if options.reload and call.action == "run" and reader.effective.spec.sites is None:
             return _reload_task(reader, options, run_key, self._registry)
         match call.action:
             case action if options.site or (reader.effective.spec.sites is not None and action not in _SAME_WITH_SITES):
@@ -614,6 +614,9 @@ def _command_sites(
     if command.action == "refresh" and not (registry.find_source(spec.source["plugin"]) or Source).replayable:
         detail = "the source gives each record only once, so the task cannot collect everything again"
         raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    if command.action == "reload" and (obstacle := TaskLosses(reader, registry).explain_site_reload_obstacle()):
+        remedy = "--full-refresh replaces the rows of the site"
+        raise build_refusal(409, "no-reload", f"the task cannot be reloaded by key: {obstacle}; {remedy}")
     if command.action == "refresh" and not options.site:  # the sink may follow its connection to another database
         rebound = msgspec.json.encode(rebind_spec(spec, connections, registry), order="deterministic")
         commands.append(ReplaceSpec(rebound))

@@ -11,14 +11,14 @@ from aiohttp import web
 from collect_node.plugin import Source
 from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
 from collect_node.schema.losses import Loss
-from collect_node.schema.spec import PerSecond
+from collect_node.schema.spec import Name, PerSecond
 from collect_node.schema.tasks import TERMINAL, Run, Shard
 from node.api.context import record_change
 from node.api.request import Confirmed, IdempotencyKey
 from node.api.response import respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
-from node.calls import Call, handles
+from node.calls import Call, CheckSiteRunsTask, ListSites, handles
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
@@ -38,6 +38,7 @@ from node.spec.companions import (
     explain_incomparable,
     explain_incomparable_sinks,
     is_companion,
+    parse_part,
     read_comparison,
 )
 from node.spec.model import RequestBody
@@ -56,7 +57,8 @@ _COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.t
 
 class DiffBody(RequestBody):
     """`quick`: compare only the numbers of rows. `repair`: rewrite the rows that differ. `streams`: compare only the
-    streams with these names or patterns. `rate`: rows to read from the source each second.
+    streams with these names or patterns. `rate`: rows to read from the source each second. `site`: for a task with
+    `sites`, compare only this one.
     """
 
     quick: bool = False
@@ -65,6 +67,7 @@ class DiffBody(RequestBody):
         list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]], msgspec.Meta(max_length=200)
     ] = []
     rate: PerSecond | None = None
+    site: Name | None = None
 
 
 class StartDiff(Call[DiffResult], name="diff-start"):
@@ -112,9 +115,12 @@ class TaskDiffs:
         It is refused at once if the last comparison has found such losses.
         """
         task_id = await self._replicas.find_task_id(task)
+        if body.site:
+            await self._store.driver.rpc.call_local(CheckSiteRunsTask(body.site, str(task_id)))
         comparison = Comparison(
-            task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams, confirmed=confirmed
-        )
+            task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams, confirmed=confirmed,
+            site=body.site or "",
+        )  # fmt: skip
         result = await self._replicas.write(task_id.slot, StartDiff(comparison, body.rate, key))
         record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
         return result
@@ -168,10 +174,6 @@ class TaskDiffs:
         spec = task.effective.spec
         if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
-        elif spec.sites is not None:
-            reason = (
-                "its source is at the sites, which no node of this mesh reaches; compare them with your own queries"
-            )
         elif is_companion(spec):
             reason = f"it only compares the task {read_comparison(spec).task}"
         else:
@@ -227,13 +229,17 @@ class TaskDiffs:
             await store.write_facts(
                 task.id.slot, store.build_facts(task.id, [StartRun(name_run("run", task, key))], key)
             )
-        return _describe_task(store.open_task(call.id), call.stream, self._registry)
+        described = _describe_task(store.open_task(call.id), call.stream, self._registry)
+        if task.effective.spec.sites is not None and call.stream is None:
+            sites = await store.driver.rpc.call_local(ListSites(tasks=[call.id]))
+            described.sites = {site.name: site.state for site in sites}
+        return described
 
 
 def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comparison) -> list[Loss]:
     """List the losses that the last comparison has found, unless the task has run since."""
-    if (run := companion.describe_current_run()) is None:
-        return []
+    if (run := companion.describe_current_run()) is None or task.effective.spec.sites is not None:
+        return []  # only the sites know their runs
     if any((later.finished_at or "") > (run.started_at or "") for later in task.list_runs()):
         return []
     last = _describe_diff(task, companion, run, keys=False)
@@ -330,12 +336,13 @@ def _read_shard_result(shard: Shard, *, has_ended: bool) -> tuple[str, Any]:
 
 def sum_results(shards: Iterable[tuple[str, Any]], *, keys: bool) -> list[StreamDiff]:
     """Add up the results of shards, which are given with their keys. None: the shard is not finished."""
-    totals = dict[tuple[str, int], StreamDiff]()
-    unfinished = set[tuple[str, int]]()
+    totals = dict[tuple[str, int, str], StreamDiff]()
+    unfinished = set[tuple[str, int, str]]()
     for key, result in shards:
         name, part = split_shard_key(key)
-        place = name, int(part.partition("-")[0])
-        total = totals.setdefault(place, StreamDiff(name=name, sink=place[1]))
+        sink, site = parse_part(part)
+        place = name, sink, site
+        total = totals.setdefault(place, StreamDiff(name=name, sink=sink, site=site))
         if result is None:
             unfinished.add(place)
         else:

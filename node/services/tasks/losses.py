@@ -338,6 +338,17 @@ class TaskLosses:
                 return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
         return ""
 
+    def explain_site_reload_obstacle(self) -> str:
+        """Say why the sites of the task cannot reload it; "" if they can. Only they know which tables have a key."""
+        spec = self._spec
+        if spec.mode == "range":
+            return "a task with a range cannot do that"
+        if not self._source.replayable:
+            return "its source gives each record only once"
+        if spec.mode == "incremental" and spec.sink[0].get("mode") == "append" and not self._source.captures_changes:
+            return "the sink appends, so its rows would be stored twice"
+        return ""
+
     def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec) -> Iterator[Loss]:
         patterns = self._list_restarted_patterns(commands, after)
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
@@ -364,6 +375,8 @@ class TaskLosses:
                 yield Loss(effect=effect, tables=self._name_tables(foreign, self._spec))
 
     def _offer_reload(self, after: TaskSpec) -> str | None:
+        if self._spec.sites is not None and after == self._spec and not self.explain_site_reload_obstacle():
+            return "--reload in place of --full-refresh reads all rows again and keeps the others"
         if self._reader.desired.deleted or self.explain_reload_obstacle(after):
             return None
         is_same = (after.source, after.transform) == (self._spec.source, self._spec.transform)

@@ -30,6 +30,10 @@ def build_site_command(action: str, options: ControlOptions) -> CommandSites:
     match action:
         case "pause" | "resume":
             return CommandSites(action, site)
+        case "run" if options.reload and (options.full_refresh or options.streams or options.accept_new):
+            raise build_refusal(409, "no-reload", "a reload concerns the whole task; give --reload without the others")
+        case "run" if options.reload:
+            return CommandSites("reload", site)
         case "run" if options.accept_new and (options.full_refresh or options.accept_sink):
             raise build_site_refusal("do both at once", "run the task with --accept-new first")
         case "run" if options.accept_new:

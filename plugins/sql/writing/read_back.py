@@ -137,6 +137,8 @@ class TableCopy(SinkPart):
         columns = await self.schemas.describe_columns(self.name)
         table = await self.schemas.describe_table(self.name)
         live = [SqlCondition(table.user_rows)] if table and table.user_rows else []
+        if self.schemas.site:
+            live.append(self.schemas.own_rows)
         if self.on_delete == "soft_delete" and DELETED_AT in columns:
             live.append(SqlCondition(f"{DELETED_AT} IS NULL"))
         if self.on_delete == "keep" and CHANGE in columns:

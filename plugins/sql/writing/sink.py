@@ -498,6 +498,9 @@ class SqlSink(
         async with self._open_copy(copy, writes=True) as table:
             assert table is not None
             await table.ownership.refresh_claims()
+            if self.context.site:
+                check_site_batch(repair.rows)
+                await admit_site(table.ownership, table.name)
             return await table.repair_rows(repair)
 
     @contextlib.asynccontextmanager
@@ -510,7 +513,7 @@ class SqlSink(
             return
         db = await connect_database(self.context, target=name_target(options.schema, name) if writes else "")
         try:
-            state = StateTables(db, await locate_state(db, options.schema), copy.task, name)
+            state = StateTables(db, await locate_state(db, options.schema), copy.task, name, site=self.context.site)
             schemas = SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
             yield TableCopy(

@@ -108,8 +108,9 @@ function renderVerdict(task, comparison) {
   return renderCardTitle(title, [`${scope} `, when(comparison.finished_at), '.'], repair, renderStartButtons(task));
 }
 
-function labelStream(task, { name, sink }) {
-  return nameStream(task, name) + (task.spec.sink.length > 1 ? ` (destination ${sink + 1})` : '');
+function labelStream(task, { name, sink, site }) {
+  const place = site ? ` at ${site}` : '';
+  return nameStream(task, name) + place + (task.spec.sink.length > 1 ? ` (destination ${sink + 1})` : '');
 }
 
 function listRemarks(stream) {
@@ -120,7 +121,7 @@ function listRemarks(stream) {
 function renderStreamResults(task, comparison) {
   const renderCount = (value) => (value ? h('b', null, number(value)) : h('span.quiet', null, '0'));
   const rows = comparison.streams.map((stream) => ({
-    key: `${stream.sink} ${stream.name}`,
+    key: `${stream.sink} ${stream.site} ${stream.name}`,
     cells: [
       [
         h('b', null, labelStream(task, stream)),

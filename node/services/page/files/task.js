@@ -38,7 +38,7 @@ export async function task({ ref, part, query, mesh, refresh }) {
 
 function listParts({ dead_letters: letters, sites }) {
   const common = [['log', 'Log', renderLog], ['definition', 'Definition', renderDefinition]];
-  if (sites) return [['', 'Sites', renderTaskSites], ...common];
+  if (sites) return [['', 'Sites', renderTaskSites], ['compare', 'Compare', renderComparison], ...common];
   return [
     ['', 'Summary', renderSummary],
     ['streams', 'Streams', renderStreams],

@@ -108,6 +108,26 @@ async def test_gives_up_a_delivery_to_a_silent_node(tmp_path: Path, monkeypatch:
         released.set()
 
 
+async def test_gives_up_a_silent_connection_although_others_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = asyncio.Event()
+
+    async def swallow_rows(request: web.Request) -> web.Response:
+        if await request.read() == b"rows":
+            await released.wait()
+        return web.Response()
+
+    assert link_module.DELIVERY_TIMEOUT + link_module.CONNECT_TIMEOUT < 120
+    async with serve(tmp_path, swallow_rows) as url, open_link(url) as link:
+        await link.post_json("/", SyncRequest(), {})
+        monkeypatch.setattr(link_module, "DELIVERY_TIMEOUT", 0.05)
+        with pytest.raises(ConnectionError, match="no answer in time"):
+            await link.post_bytes("/", b"rows", {})
+        await link.post_json("/", SyncRequest(), {})
+        released.set()
+
+
 async def test_uses_the_proxy_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError), contextlib.closing(writer):

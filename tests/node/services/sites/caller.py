@@ -27,6 +27,7 @@ class SiteCaller:
         self.url, self.context = self.token.urls[0], site_tokens.build_client_context(self.token.authority)
         self.credential = site_tokens.generate_credential(self.token.name)
         self.instance, self.previous = site_tokens.generate_instance(), list[str]()
+        self.computer, self.is_copy = "first", False
         self.digest, self.assignments = "", dict[str, Assignment]()
 
     async def send(self, path: str, body: Any = None, method: str = "POST") -> tuple[int, Any]:
@@ -45,6 +46,7 @@ class SiteCaller:
 
     async def sync(self, report: SiteReport | None = None) -> tuple[int, Any]:
         request = SyncRequest(report=report or SiteReport(), previous=self.previous, digest=self.digest)
+        request.computer, request.is_copy = self.computer, self.is_copy
         status, body = await self.send(SYNC_PATH, request)
         if status == 200:
             answer = msgspec.convert(body, SyncAnswer)

@@ -174,6 +174,12 @@ async def test_one_of_two_clones_works_until_it_is_offline(client: AsyncClient) 
     assert "took over" in (await client.get_site("cloned")).warnings[0]
     assert get_code(await first.sync()) == (409, "site-fenced")
 
+    third = copy.copy(second)  # it knows the registered instance
+    third.instance, third.computer, third.is_copy = generate_instance(), "other", True
+    assert get_code(await third.sync()) == (409, "site-fenced")
+    third.is_copy = False  # it was moved after the site had stopped
+    assert (await third.sync())[0] == 200
+
 
 async def test_flood_is_refused_and_others_are_not(client: AsyncClient) -> None:
     loud, quiet = await join_site(client, "loud"), await join_site(client, "quiet")
@@ -300,7 +306,6 @@ async def test_what_needs_the_source_is_refused(client: AsyncClient) -> None:
     local = {"name": "near", "source": {"plugin": "http", "url": "https://example.com"}, "sink": spec["sink"]}
     for request in (
         client.try_task(spec),
-        client.start_diff("far"),
         client.reset_state("far", yes=True),
         client.backfill_task("far", 1, 2),
         client.discard_dead_letters("far", yes=True),
