@@ -311,9 +311,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def count_copy(self, copy: CopyContext) -> int:
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
-            own = {**collection.live, **sites.match_site(self.context.site)}
             limit: dict[str, Any] = {"limit": copy.count_limit} if copy.count_limit else {}
-            return await collection.target.count_documents(own, **limit)
+            return await collection.target.count_documents(collection.live, **limit)
 
     async def was_erased(self, copy: CopyContext) -> bool:
         with translate_mongo_errors(self.options):

@@ -176,9 +176,9 @@ class StreamRows:
         return sum([len(batch.records) async for batch in self.read_source(part)]) if count is None else count
 
     async def count_sink(self, part: RowSelection) -> int:
-        """Count the rows of the copy, in its server if possible. That would include the rows of other sites."""
+        """Count the rows of the copy, in its server if possible."""
         self.step = self._sink_step
-        count = await self.sink.count_copy(self.context) if part == ALL_ROWS and not self.plugins.job.site else None
+        count = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
         self.step = ""
         return sum([len(batch.records) async for batch in self.read_sink(part)]) if count is None else count
 

@@ -126,7 +126,7 @@ class TableCopy(SinkPart):
     async def count_rows(self) -> int:
         if await self.schemas.describe_table(self.name) is None:
             return 0
-        where = join_and([self.schemas.own_rows, *await self._select_live_rows()])
+        where = join_and(await self._select_live_rows())
         rows = f"FROM {self.schemas.quote_table(self.name)} WHERE {where.text}"
         if self.copy.count_limit is not None:
             rows = f"FROM (SELECT 1 AS one {rows} LIMIT {self.copy.count_limit:d}) AS first_rows"
