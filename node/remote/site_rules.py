@@ -13,7 +13,7 @@ from collect_node.schema.spec import TaskSpec
 from node.remote.deliveries import SiteRun
 from node.spec import streams
 from node.spec.effective import keeps_rows
-from plugins.encoding.batches import append_constant
+from plugins.encoding.batches import append_constant, select_by_text
 from plugins.registry import PluginRegistry
 
 _SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
@@ -55,9 +55,7 @@ def select_site_rows(batch: Batch, site: str) -> Batch:
     """Return the rows of one site, from a batch that was read from a sink."""
     records = batch.records
     if isinstance(records, Columns) and SITE in records.table.column_names:
-        import pyarrow.compute as pc
-
-        return replace(batch, records=Columns(records.table.filter(pc.equal(records.table[SITE].cast("string"), site))))
+        return replace(batch, records=Columns(select_by_text(records.table, SITE, site)))
     return replace(batch, records=[record for record in records if record.get(SITE) == site])
 
 

@@ -123,6 +123,13 @@ def append_constant(table: pa.Table, name: str, value: str) -> pa.Table:
     return table.append_column(name, pa.repeat(value, table.num_rows))
 
 
+def select_by_text(table: pa.Table, name: str, value: str) -> pa.Table:
+    """Return the rows that have this text in a column."""
+    import pyarrow.compute as pc
+
+    return table.filter(pc.equal(table[name].cast(pa.string()), value))
+
+
 def _decode_dictionaries(table: pa.Table) -> pa.Table:
     for index, field in enumerate(table.schema):
         if pa.types.is_dictionary(field.type):
