@@ -169,9 +169,22 @@ async def test_of_two_running_clones_one_is_refused(shop: Shop) -> None:
 
     client, task = shop.mesh.client, f"{shop.name}-mirrored"
     shop.warehouse.run("UPDATE m_sales SET item = 'wrong' WHERE id = 1", "UPDATE m_sales SET id = 0 WHERE id = 2")
-    with pytest.raises(Unconfirmed, match="would delete rows of the site"):
-        await client.diff(task, repair=True)
-    result = await client.diff(task, repair=True, yes=True)
+
+    async def keep_busy() -> None:
+        """An idle stream commits only every few seconds, and a comparison waits for several commits."""
+        while not is_compared.is_set():
+            await asyncio.to_thread(shop.till.run, "UPDATE refunds SET id = id")
+            await asyncio.sleep(0.3)
+
+    is_compared = asyncio.Event()
+    writer = asyncio.create_task(keep_busy())
+    try:
+        with pytest.raises(Unconfirmed, match="would delete rows of the site"):
+            await client.diff(task, repair=True)
+        result = await client.diff(task, repair=True, yes=True)
+    finally:
+        is_compared.set()
+        await writer
     counts = [(at.name, at.state, at.missing, at.extra, at.changed) for at in result.streams]
     assert counts == [("refunds", "equal", 0, 0, 0), ("sales", "repaired", 1, 1, 1)]
     await shop.sell_and_compare()

@@ -7,6 +7,7 @@ the sink, only the rows of this site are compared and repaired. See `node.remote
 import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -126,9 +127,8 @@ class SiteRows(StreamRows):
         key = replace(job.key, task=make_site_task_id(job.key.task, site))
         section = self._site.spec.incremental
         cursor_field = section.field if section and run.task_mode == "incremental" else ""
-        stream = (
-            StreamPlan(run.stream, run.label, mode=run.task_mode, cursor_field=cursor_field) if run.stream else None
-        )
+        mode: Any = run.task_mode  # the rules have checked it
+        stream = StreamPlan(run.stream, run.label, mode=mode, cursor_field=cursor_field) if run.stream else None
         self.plugins = self.plugins.derive_plugins(replace(job, key=key, stream=stream, mode=run.task_mode, site=site))
         self.plugins.key = job.key  # for logs and alerts
         self.key = add_site_to_key(run.key)

@@ -204,7 +204,10 @@ class Buffer:
         shard = call.shard
         key = (call.shard.task, call.shard.stream)
         self.abort_commit(shard)
+        run = msgspec.msgpack.decode(call.run, type=SiteRun)
         with self.change_log(key, new) as log:
+            if log.local_generation is None and run.changes and shard.generation:
+                log.is_reload_due = True  # the buffer was lost during a run, which may never end
             if log.local_generation is None and call.continues:
                 log.local_generation = log.stale_generation = shard.generation
                 log.is_reload_due = True
@@ -218,7 +221,7 @@ class Buffer:
                 self._begin_generation(key, log, shard.generation, definition)
                 log.refreshes = refreshes
             if shard.generation != log.stale_generation and not self._find_run(log, shard):
-                run = replace(msgspec.msgpack.decode(call.run, type=SiteRun), generation=log.generation)
+                run = replace(run, generation=log.generation)
                 if log.is_reload and run.task_mode == "incremental":
                     run = replace(run, replaces=False)
                 self._begin_run(key, log, LocalRun(shard.run, run), is_replay=call.is_replay)
