@@ -13,6 +13,7 @@ removes the mark. A task that resumes at the first cannot know how far the sink 
 
 import asyncio
 import contextlib
+import copy
 import secrets
 import time
 from collections import Counter
@@ -190,7 +191,8 @@ class LogFollower:
         stored = self._context.resume or (since.value if since else None)
         known = None
         if stored is not None:
-            known = msgspec.convert(stored, ChangePosition)
+            # A source changes its `origin` in place, but the next commit expects the sink to be at `stored`.
+            known = msgspec.convert(copy.deepcopy(stored), ChangePosition)
             known.warnings = []
         self._position = await source.open_log(self._context, known)
         self._is_first = self._position is not known

@@ -8,10 +8,13 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from collect_node import AsyncClient
+from collect_node.plugin.changes import ChangePosition
+from plugins.changes.follower import LogFollower
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until
 
@@ -165,6 +168,19 @@ async def test_only_changes_that_may_alter_values_lead_to_a_load(task: Follower)
     await task.run_task("ALTER TABLE renamed DROP m; ALTER TABLE arrived RENAME COLUMN n TO m")
     assert task.list_differences().keys() == {"shared", "theirs"}
     assert await task.list_reloads() == set()
+
+
+async def test_a_source_cannot_change_the_position_that_it_resumes_from() -> None:
+    """PostgreSQL notes each ALTER TABLE in `origin`. A sink that is shown a changed position refuses every commit."""
+    stored = {"log": 1, "origin": {"earlier": {"7": [2, "form"]}}}
+
+    async def open_log(_: object, position: ChangePosition) -> None:
+        position.origin["earlier"]["7"] = [3, "form"]
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await anext(LogFollower(Mock(open_log=open_log), Mock(resume=stored)).read_batches())
+    assert stored["origin"] == {"earlier": {"7": [2, "form"]}}
 
 
 class Migrations:
