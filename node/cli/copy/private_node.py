@@ -103,8 +103,8 @@ class GroupCounts(TaskLogs):
 
     def log_event(self, event: str, /, **fields: Any) -> None:
         if event == GROUP_EVENT:
-            self.tables = fields["tables"]
-            self.rows = fields["rows"]
+            self.tables = int(fields["tables"])
+            self.rows = int(fields["rows"])
         super().log_event(event, **fields)
 
 
