@@ -177,6 +177,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         get_rules: Returns the rules for the table with this name.
         admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
             holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
+        explain_unmasking: `explain_unmasking(table, former_name, renamed)` says how a rename may let hidden values pass
+            under a name that the task has admitted; "" if it cannot. `renamed`: old name of a column -> new name.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
         needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
@@ -195,6 +197,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
     admit_table: Callable[..., bool] = lambda _, **__: True
+    explain_unmasking: Callable[[str, str, dict[str, str]], str] = lambda *_: ""
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
     needs_old_rows: bool = False

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import copy
 import secrets
+import shlex
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Sequence
@@ -87,6 +88,7 @@ MAX_COMMON_PRECISION = 38
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
+_UNMASKED_CODE = "unmasked"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
 _HISTORY_FIELDS = (Field(TABLE, TEXT), Field(SEQUENCE, INT64))
 
@@ -457,6 +459,9 @@ class LogFollower:
         is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
         is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest
+        if not is_requested and await self._stop_unmasked_table(name, state, info):
+            state.version = info.version
+            return
         problem = info.problem
         if not problem and await self._keep_stopped(name, state, info, is_requested=is_requested):
             state.version = info.version
@@ -486,6 +491,19 @@ class LogFollower:
         if not problem:
             state.digest = rules.digest
             state.refreshed = max(state.refreshed, rules.refreshed)
+
+    async def _stop_unmasked_table(self, name: str, state: TableState, info: TableInfo) -> bool:
+        """Stop a table that a rename may have given hidden values. Only the user starts it again."""
+        if state.status == "stopped" and state.code == _UNMASKED_CODE:
+            return True
+        label = self._source.options.stream or name
+        if not (cause := self._task.explain_unmasking(label, info.former_name, dict(info.renamed))):
+            return False
+        command = f"{self._source.context.refresh_command} --stream {shlex.quote(name)}"
+        remedy = f"correct its transforms in [streams], or run `{command}` to copy it with the present ones"
+        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", _UNMASKED_CODE)
+        state.waits = True
+        return True
 
     async def _keep_stopped(self, name: str, state: TableState, info: TableInfo, *, is_requested: bool) -> bool:
         """Stop a table that has a fault. Returns False if it has none, or if a new load should be tried."""

@@ -87,6 +87,8 @@ class TableInfo(NamedTuple):
             filter. Values that the log omits are therefore read from the table.
         alter: Set if it has changed since the known version in a way that needs no load. It names the table as it was
             known. If the task `may_alter` it, all later events must have the new definition, also the older ones.
+        former_name: If another known table has taken its place since the known version: the name of that table.
+        renamed: The old and the new name of each column that was renamed since the known version.
 
     """
 
@@ -98,6 +100,8 @@ class TableInfo(NamedTuple):
     old_rows_remedy: str = ""
     needs_full_rows: bool = False
     alter: Alter | None = None
+    former_name: str = ""
+    renamed: tuple[tuple[str, str], ...] = ()
 
 
 class TablePage(NamedTuple):

@@ -633,6 +633,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             for table in tables:
                 old_name = old_names.get(table.oid, table.name)
                 info = await postgresql_catalog.describe_table(db, table, known.get(old_name))
+                info = _add_renames(table, info, known)
                 infos[table.name] = await self._add_alteration(db, table, info, old_name, known.get(old_name))
             await self._report_held_log(db)
         fetched = self._origin.pop("fetched", {})
@@ -771,6 +772,19 @@ def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
     pairs = [*zip(logged.columns, table.log_columns, strict=False)]
     are_kept = all(then.name == now.name and holds_values(then, now) for then, now in pairs)
     return is_same and are_kept and len(pairs) == len(logged.columns)
+
+
+def _add_renames(table: CatalogTable, info: TableInfo, known: Mapping[str, Any]) -> TableInfo:
+    """Say which names a table or its columns had in the `known` versions, if its present name is among these."""
+    if (version := known.get(table.name)) in (None, info.version):
+        return info
+    if postgresql_catalog.parse_identity(version)[0] == table.oid:
+        change = compare_forms(postgresql_catalog.parse_form(version), table.form)
+        return info._replace(renamed=tuple(change.renamed.items()))
+    names = (
+        name for name, other in known.items() if other and postgresql_catalog.parse_identity(other)[0] == table.oid
+    )
+    return info._replace(former_name=next(names, ""))
 
 
 async def _describe_columns(db: Any, table: CatalogTable) -> list[Column]:

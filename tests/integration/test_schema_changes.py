@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, RunFailed
 from collect_node.plugin.changes import ChangePosition
 from plugins.changes.follower import LogFollower
 from tests.plugins.databases import ScratchDatabase
@@ -90,13 +90,14 @@ class Follower:
     def change_source(self, *scripts: str) -> None:
         self.source.run(*filter(str.strip, ";".join(scripts).split(";")))
 
-    async def submit(self, sink: dict[str, Any] | None = None, **source: Any) -> Any:
+    async def submit(self, sink: dict[str, Any] | None = None, streams: Any = None, **source: Any) -> Any:
         return await self.client.submit(
             {
                 "name": "follow",
                 "mode": "incremental",
                 "source": {"plugin": f"{self.system}-changes", "url": self.source.url, "idle_timeout": 0.1, **source},
                 "sink": sink or {"plugin": "sql", "url": self.sink.url, "table": "{stream}"},
+                "streams": streams or {},
             }
         )
 
@@ -181,6 +182,24 @@ async def test_a_source_cannot_change_the_position_that_it_resumes_from() -> Non
     with pytest.raises(ConnectionError):
         await anext(LogFollower(Mock(open_log=open_log), Mock(resume=stored)).read_batches())
     assert stored["origin"] == {"earlier": {"7": [2, "form"]}}
+
+
+@pytest.mark.parametrize("server_name", ["postgresql_logical"])
+async def test_a_rename_to_a_known_name_lifts_no_mask(task: Follower) -> None:
+    for name, text in {"people": "secret", "swapped": "secret", "archive": "plain", "other": "plain"}.items():
+        task.change_source(f"CREATE TABLE {name} (id int PRIMARY KEY, a text, b text)")
+        task.change_source(f"INSERT INTO {name} VALUES (1, 'plain', '{text}')")
+    masked = {"transform": [{"plugin": "fields", "mask": {"b": "redact"}}]}
+    await task.client.wait(await task.submit(streams={"people": masked, "swapped": masked}), timeout=120)
+    task.change_source("""
+        DROP TABLE archive; ALTER TABLE people RENAME TO archive; CREATE TABLE people (LIKE archive INCLUDING ALL);
+        ALTER TABLE swapped DROP a; ALTER TABLE swapped RENAME b TO a; ALTER TABLE swapped ADD b text;
+        INSERT INTO archive VALUES (2, 'plain', 'secret'); INSERT INTO swapped VALUES (2, 'secret', 'secret')""")
+    for step in range(2):
+        with pytest.raises(RunFailed, match=r"was called people.*was renamed to a"):
+            await task.run_task(f"UPDATE other SET a = '{step}'; ALTER TABLE archive ADD c{step} int")
+        assert task.sink.read_table("other")[0]["a"] == str(step)
+        assert "secret" not in str([task.sink.read_table(name) for name in task.list_tables(task.sink)])
 
 
 class Migrations:

@@ -321,6 +321,22 @@ class NameBinder:
             self._report_held({name: []}, f"the new table {name!r} is held back", "set skip = true for it in [streams]")
         return False
 
+    def explain_unmasking(self, stream: str, former_name: str, renamed: Mapping[str, str]) -> str:
+        """Say how a rename may let hidden values pass under a name that is admitted already; "" if it cannot.
+
+        `former_name`: that of the table which has replaced `stream`, or "". `renamed`: old column name -> new one.
+        """
+        if not self._holds_columns(stream):
+            return ""
+        named = self.describe_stream(stream).named
+        if former_name and {*self.describe_stream(former_name).named}.difference(named):
+            return f"it was called {former_name}, which has other transforms"
+        known = self._list_known_fields(stream)
+        for old, new in renamed.items():
+            if old in named and new in known and new not in named:
+                return f"column {old}, which a transform names, was renamed to {new}"
+        return ""
+
     def hold_new_fields(self, stream: str, source: Batch, result: Batch) -> Batch:
         """Return the transformed batch without what is held back. Raises Permanent if it cannot be left out."""
         if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):

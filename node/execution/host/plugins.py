@@ -548,7 +548,12 @@ class JobPlugins:
 
     def _build_change_context(self) -> ChangeContext:
         changes = build_change_context(self.job, self.spec, self.registry)
-        return msgspec.structs.replace(changes, admit_table=self.binder.admit_table, is_reload=self._is_reload)
+        return msgspec.structs.replace(
+            changes,
+            admit_table=self.binder.admit_table,
+            explain_unmasking=self.binder.explain_unmasking,
+            is_reload=self._is_reload,
+        )
 
     @property
     def has_typed_sinks(self) -> bool:
