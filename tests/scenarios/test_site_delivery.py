@@ -146,7 +146,7 @@ async def test_a_column_named_site_arrives_and_its_rows_are_repaired(shops: Shop
     run_sql(till, "INSERT INTO stock VALUES ('north', 1, 'a'), ('south', 1, 'b'), ('west', 2, 'c')")
     run_sql(till, "INSERT INTO stock VALUES ('east', 3, hex(randomblob(600000)))")  # it needs several requests
     stock = {"source": SALES | {"table": "stock"}, "mode": "incremental", "incremental": {"field": "id"}}
-    both = stock | {"source": {"plugin": "sql", "connection": "till", "tables": ["sales", "stock"]}}
+    both = stock | {"source": {"plugin": "sql", "connection": "till", "schema": "main"}}
     shops.sell(site, 1)
     task = await shops.submit("stock", shops.build_sink("{stream}"), **both, diff={"schedule": "0 3 29 2 *"})
     unclear = await shops.submit("unclear", shops.build_sink("unclear", mode="upsert", key=["_site", "id"]), **stock)

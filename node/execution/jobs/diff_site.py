@@ -23,6 +23,7 @@ from node.remote.deliveries import MAX_FRAME_BYTES
 from node.remote.session_calls import AwaitSite, CloseSession
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key, select_site_rows
 from node.remote.streams import FrameReader, SessionEnd
+from plugins.definitions import may_be_composite
 from plugins.encoding.batches import decode_site_batch, encode_builtins
 from state.facts import StreamPlan
 
@@ -136,6 +137,10 @@ class SiteRows(StreamRows):
         self.ignored = source.ignored
         self.filters_by_time = source.filters_by_time
         self.seeks = source.seeks
+
+    async def _explain_composite_columns(self) -> dict[str, str]:
+        reason = "it may be of a composite type, and the names of its fields at the site are unknown"
+        return {field.name: reason for field in self.copy.schema.fields if may_be_composite(field)}
 
     async def list_unread_columns(self) -> dict[str, str]:
         return self._site.source.unread_columns
