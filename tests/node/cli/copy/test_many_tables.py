@@ -1,10 +1,13 @@
 """Databases with many small tables, which are copied in groups. PostgreSQL's own client is the judge."""
 
 import contextlib
+import os
+import pty
 import sqlite3
+import subprocess
 from pathlib import Path
 
-from tests.node.cli.copy.conftest import read_error, read_result, run_copy
+from tests.node.cli.copy.conftest import COMMAND, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
 MAX_STATEMENTS = 10
@@ -91,6 +94,35 @@ def test_a_group_masks_and_filters_rows_and_holds_back_new_columns(postgresql: s
     rows = run_psql(copy, "; ".join(f"TABLE t{number}" for number in range(6)))
     assert [row.partition("|")[0] for row in rows] == ["7", "8", "9"] * 6
     assert "example.org" not in "".join(rows)
+
+
+GATE = """
+    CREATE TABLE gate (is_open bool);
+    CREATE FUNCTION wait_at_gate() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+        WHILE 'public.t69' IN (SELECT object_identity FROM pg_event_trigger_ddl_commands())
+            AND NOT EXISTS (TABLE public.gate) LOOP PERFORM pg_sleep(0.05); END LOOP;
+    END $$;
+    CREATE EVENT TRIGGER gate ON ddl_command_end EXECUTE FUNCTION wait_at_gate()
+"""
+"""Holds up the second group."""
+
+
+def test_a_terminal_shows_each_group(postgresql: str) -> None:
+    shop = create_database(postgresql, "; ".join(f"CREATE TABLE t{n} AS SELECT 1 AS id" for n in range(10, 70)))
+    copy = create_database(postgresql, GATE)
+    terminal, child = pty.openpty()
+    with subprocess.Popen([*COMMAND, shop, copy], stdin=child, stderr=child, start_new_session=True) as process:
+        os.close(child)
+        try:
+            shown = b""
+            with contextlib.suppress(OSError):  # the command has ended
+                while b"50 of 60 tables" not in shown:
+                    shown += os.read(terminal, 4096)
+            assert b"50 of 60 tables" in shown, shown[:600] + shown[-600:]
+        finally:
+            process.kill()
+            os.close(terminal)
+            run_psql(copy, "INSERT INTO gate VALUES (true)")
 
 
 def count_statements(server: str, tables: int) -> list[int]:

@@ -187,9 +187,7 @@ def test_objects_that_mysql_hides_are_said_to_be_unlisted(system: str, request: 
     url = shop.url.replace("root@", f"{reader}@")
     lines = run_copy(url, "copy.db").stderr.splitlines()
     assert lines[-1].endswith("listed: any triggers and functions (the source's user lacks TRIGGER and EXECUTE)")
-    if system != "mariadb":
-        return
-    pattern = f"{database[:-1]}_"
+    pattern = f"{database[:-1]}_" if system == "mariadb" else database
     shop.run(f"CREATE ROLE role_{reader}", f"GRANT TRIGGER, EXECUTE ON `{pattern}`.* TO role_{reader}")
     for account in (f"{reader}@'localhost'", f"{reader}@'127.0.0.1'"):
         default = f"SET DEFAULT ROLE role_{reader} {'FOR' if system == 'mariadb' else 'TO'} {account}"
@@ -220,14 +218,14 @@ def test_the_settings_of_a_table_are_explained_once(request: pytest.FixtureReque
     assert read_result(*arguments).warnings == ["c: copied in full, because it has no primary key"]
 
 
-def test_a_label_is_explained_once_and_invalid_text_is_an_error(postgresql: str) -> None:
+def test_a_label_is_explained_once_and_invalid_text_names_its_table(postgresql: str) -> None:
     shop = f"{create_database(postgresql)}_ascii"
     run_psql(postgresql, f"CREATE DATABASE {shop.rpartition('/')[2]} ENCODING sql_ascii LOCALE 'C' TEMPLATE template0")
     run_psql(shop, 'CREATE TABLE t AS SELECT 1 AS id; CREATE TABLE "T" AS SELECT 2 AS id')
     assert "T: written as 'T_" in read_result(shop, "copy.db").warnings[0]
     assert read_result(shop, "copy.db").warnings == []
     run_psql(shop, "CREATE TABLE notes AS SELECT E'caf\\xe9' AS note")
-    assert "0xe9" in read_error(shop, "copy.csv", "-t", "notes")[1]
+    assert "table notes: " in read_error(shop, "copy.csv", "-t", "notes")[1]
 
 
 def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: pytest.FixtureRequest) -> None:
