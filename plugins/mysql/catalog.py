@@ -345,7 +345,7 @@ class LogCatalog:
             for name in filter(None, map(self.followed.get, keys)):
                 await self._give_up_form(db, name, statement, offset)
         await self._find_parents(db, refresh=False)
-        if results is None or any(type(result) is Reload or result.changes_names for result in results):
+        if results is None or any(isinstance(result, Reload) or result.changes_names for result in results):
             for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
                 self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
         return results or ()
