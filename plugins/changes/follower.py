@@ -480,7 +480,7 @@ class LogFollower:
             if is_new:
                 state.refreshes = self._is_first and self._task.starts_over and not self._task.is_reload
             await self._begin_load(reload, load)
-        elif state.load and name not in self._loads.by_table:
+        elif state.load and (name not in self._loads.by_table or state.version != info.version):  # it plans anew
             self._stops.record_load(name)
             self._loads.add_load(name, state, keyless=info.keyless)
         elif state.version not in (None, info.version):
@@ -538,7 +538,7 @@ class LogFollower:
             return Reload(name, "its settings in [streams] have changed")
         if rules.refreshed > state.refreshed:
             return Reload(name, "a full refresh was requested", compatible=True)
-        if state.load and state.version not in (None, info.version):
+        if state.load and state.ranges is not None and state.version not in (None, info.version):
             return Reload(name, "its definition has changed during the load", compatible=True)
         if state.load and info.keyless and state.ranges is not None and name not in self._loads.by_table:
             return Reload(name, "it has no key, so its interrupted load cannot continue")

@@ -47,6 +47,7 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     is_generated: bool
     changed_by: str
     is_published: bool
+    is_enum: bool
 
 
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
@@ -145,6 +146,11 @@ class CatalogTable(msgspec.Struct, frozen=True):
     def filled(self) -> dict[str, str]:
         """Each column that was added with a default -> the text of the value in the rows that are older."""
         return {name: text for partition in self.partitions for name, text in partition.filled.items()}
+
+    @property
+    def labels(self) -> set[str]:
+        """The labels of all its enums."""
+        return {part.partition(" ")[2] for part in self.type_parts[1:]}
 
     def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
         """Check that the key and the columns of an `earlier` description are unchanged, or only wider."""
@@ -437,7 +443,8 @@ SELECT json_build_object(
     LEFT JOIN pg_attribute ON attrelid = id AND attnum = number ORDER BY 1),
   'checks_generated', {_LOGS_GENERATED},
   'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
-                                           xmin::text, {_IS_PUBLISHED})
+                                           xmin::text, {_IS_PUBLISHED},
+                                           EXISTS (SELECT FROM pg_enum WHERE enumtypid = atttypid))
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(

@@ -16,6 +16,7 @@ A position's `origin` has these entries:
     fetched                           table -> the end of the log when values were last read from the table
     earlier                           table id -> a position, and the oldest form that its changes before it may have
     partitions                        the ids of tables and of their new partitions, until the catalogue has shown them
+    labels                            the same for the new labels of enums
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -115,6 +116,10 @@ class PostgresqlChangesOptions(SqlChangesOptions):
             raise InvalidOption("temporary_slot", problem, remedy="remove one of them")
 
 
+class _OutdatedCatalog(Exception):
+    """A table has other columns than at the last look at the catalogue."""
+
+
 class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     """Changes of the tables of a PostgreSQL database. Each record is a row as it is after the change."""
 
@@ -137,6 +142,13 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._states: Mapping[str, TableState] = {}
         self._extended: set[int] = set()
         """The tables whose new columns were passed on since the last look at the catalogue."""
+        self._taken: list[bytes] = []
+        """The messages of the open transaction after its first, as long as it `_can_rewind`."""
+        self._replaced: dict[int, LogRelation] = {}
+        """The descriptions that tables had before the open transaction."""
+        self._can_rewind = False
+        """No event of the open transaction has been returned, and its messages are still at hand."""
+        self._awaits_catalog = False
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
         self._loaded: dict[str, LoadSnapshot] = {}
@@ -380,18 +392,22 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         assert self._stream is not None
+        if self._awaits_catalog:
+            return (), 0
         await self._stream.wait_for_messages(timeout)
         messages = self._stream.messages
         events = list[Event]()
         size = 0
         while messages and self._replayed is not None:
             self._replay_message(messages)
+        taken = self._taken
         while messages:
             scale = 1 if self._begun is None else 4
             if len(events) >= EVENTS_PER_READ * scale or size >= BYTES_PER_READ * scale:
                 break
             data = messages.popleft()
             size += len(data)
+            taken.append(data)
             if data[0] == pgoutput.KEEPALIVE:
                 lsn, urgent = pgoutput.parse_keepalive(data)
                 if self._begun is None and (lsn > self._lsn or urgent):
@@ -401,12 +417,29 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 oid = int.from_bytes(data[START + 1 : START + 5])
                 if self._described:
                     events += self._check_partition(oid)
-                decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
+                try:
+                    decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
+                except _OutdatedCatalog:
+                    return self._rewind_transaction(events, messages), size
                 if decoder is not None and not (self._loaded and self._is_loaded(decoder.table)):
                     events += decoder.decode_changes(data, self._changed_at)
             else:
                 self._handle_message(data, events)
+        if (events and type(events[-1]) is not Commit) or sum(map(len, taken)) > BYTES_PER_READ:
+            self._can_rewind = False
+        if not self._can_rewind or self._begun is None:
+            taken.clear()
         return events, size
+
+    def _rewind_transaction(self, events: list[Event], messages: deque[bytes]) -> list[Event]:
+        """Put the open transaction back until the catalogue has been read. Returns the events that precede it."""
+        messages.extendleft(reversed(self._taken))
+        self._taken.clear()
+        self._log_relations |= self._replaced
+        self._decoders = {}
+        self._described = []
+        self._awaits_catalog = True
+        return [*events[: _find_open_transaction(events)], CatalogChange(), Commit(self._lsn)]
 
     def _replay_message(self, messages: deque[bytes]) -> None:
         """Skip the next message if the sink has it. Otherwise end the replay; raises Permanent if the log differs."""
@@ -437,6 +470,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 self._origin["begun"] = lsn
                 self._changed_at = committed.isoformat().replace("+00:00", "Z")
                 self._recent.append(xid)
+                self._taken.clear()
+                self._replaced = {}
+                self._can_rewind = True
             case pgoutput.COMMIT:
                 assert self._begun is not None
                 self._origin["commit"] = [self._begun[0], self._commit_time]
@@ -446,6 +482,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             case pgoutput.RELATION:
                 oid = int.from_bytes(data[START + 1 : START + 5])
                 self._described.append(oid)
+                if oid in self._log_relations:
+                    self._replaced.setdefault(oid, self._log_relations[oid])
                 self._log_relations[oid] = self._parse_relation(data)
                 self._decoders.pop(oid, None)  # the same names may stand for other columns now
             case pgoutput.TRUNCATE:
@@ -519,13 +557,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
-            begin = max((index + 1 for index, event in enumerate(events) if type(event) is Commit), default=0)
-            events.insert(begin, Reload(name, _UNMATCHED))
+            events.insert(_find_open_transaction(events), Reload(name, _UNMATCHED))
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
         key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
         schema = Schema(tuple(column.field for column in columns), tuple(key) if {*key} <= names else ())
-        decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
+        decoders = self._choose_decoders(oid, columns)
         self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
 
@@ -540,8 +577,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def _create_present_decoder(self, oid: int) -> RowDecoder | None:
         """Return a decoder that gives the changes the columns of the last look at the catalogue, which the copy has.
 
-        Returns None if the columns of the log cannot be matched with these. Raises PositionMoved if the table has
-        changed again. The copy is altered between two commits, so the task goes back to the last one and looks again.
+        Returns None if the columns of the log cannot be matched with these. If the table has changed again, its copy
+        must be altered before this transaction. So it raises _OutdatedCatalog; or PositionMoved if a part of the
+        transaction was passed on already, which makes the task go back to its last commit.
         """
         logged = self._log_relations[oid]
         table = self._tables[oid]
@@ -550,6 +588,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         async with self.borrow_connection() as db:
             known = [(column.number, column.name, column.type, column.modifier) for column in table.columns]
             if await postgresql_catalog.read_columns(db, oid) != known:
+                if self._can_rewind:
+                    raise _OutdatedCatalog
                 if self.options.temporary_slot:  # it would not survive
                     return None
                 raise PositionMoved(None)
@@ -562,7 +602,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         has_old_rows = len(logged.identity) == len(names)
         if not (identity >= {*table.key} if has_old_rows else identity == {*table.key}):
             return None
-        decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
+        decoders = self._choose_decoders(oid, columns)
         decoder = RowDecoder(table.name, _build_schema(table, columns), decoders, has_old_rows=has_old_rows)
         if [*names] == [column.name for column in columns]:
             return decoder
@@ -570,6 +610,20 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return EarlierRowDecoder(
             decoder, names, {column.name: self._decode_default(table, column) for column in lacking}
         )
+
+    def _choose_decoders(self, oid: int, columns: Sequence[Column]) -> list[Callable[[str], Any] | None]:
+        """A new label of an enum may be renamed before the catalogue is read, so the next look must find it there."""
+        table = self._tables.get(oid)
+        enums = {column.name for column in table.columns if column.is_enum} if table else set()
+        known = table.labels if table else set()
+
+        def note_label(label: str) -> str:
+            if label not in known and [oid, label] not in (unseen := self._origin.setdefault("labels", [])):
+                unseen.append([oid, label])
+            return label
+
+        count = self.context.count_changed_values
+        return [note_label if column.name in enums else choose_output_decoder(column, count) for column in columns]
 
     def _decode_default(self, table: CatalogTable, column: Column) -> Any:
         """Return the value of a column in the rows that are older than it."""
@@ -654,6 +708,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if table.membership is None and not infos[table.name].problem:
                 infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
         self._extended = set()
+        self._awaits_catalog = False
+        self._origin.pop("labels", None)
         self._origin.pop("partitions", None)
         earlier = self._origin.pop("earlier", {})
         if earlier := {oid: entry for oid, entry in earlier.items() if entry[0] > self._lsn}:
@@ -670,6 +726,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """Request a load if the log has had columns or partitions since the last look that the table lacks again."""
         if table.oid in self._extended and not table.has_only_gained_columns(before):
             return Reload(table.name, _REDEFINED)
+        if any(oid == table.oid and label not in table.labels for oid, label in self._origin.get("labels", ())):
+            return Reload(table.name, "a value of an enum was renamed")
         unseen = {oid for parent, oid in self._origin.get("partitions", ()) if parent == table.oid}
         if unseen - {partition.oid for partition in table.partitions}:
             return Reload(table.name, "its partitions have changed", compatible=True)
@@ -764,6 +822,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
 def _derive_slot_name(owner: str) -> str:
     return f"collect_{hashlib.blake2b(owner.encode(), digest_size=8).hexdigest()}"
+
+
+def _find_open_transaction(events: Sequence[Event]) -> int:
+    """Return the index after the last commit."""
+    return max((index + 1 for index, event in enumerate(events) if type(event) is Commit), default=0)
 
 
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
