@@ -658,6 +658,8 @@ class LogFollower:
         editor = self._task.editor
         if state is None or not (state.live or state.load) or (state.live and self._stops.get_fault(name)):
             return
+        if await self._stop_unmasked_table(name, state, TableInfo(None, renamed=tuple(alteration.renamed.items()))):
+            return
         if {*CHANGE_FIELDS}.intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
             await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))
         elif alteration.new_name:
