@@ -105,6 +105,9 @@ class MirrorCounter(Protocol):
     async def count_new_copies(self, tables: Mapping[str, "TableState"], *, is_loaded: bool) -> None:
         """Count the live copies that have no count. Call it after a commit. `is_loaded`: they have all rows."""
 
+    async def has_added_rows(self, tables: Mapping[str, "TableState"], table: str) -> bool:
+        """Check whether a table's copy has more rows than the task has left there."""
+
     async def explain_added_rows(
         self, tables: Mapping[str, "TableState"], table: str, *, truncates: bool = False
     ) -> str:

@@ -617,6 +617,9 @@ class LogFollower:
             for name in await self._task.counter.find_emptied_copies(tables, names):
                 await self._begin_load(Reload(name, "somebody has emptied or dropped its copy"), load)
 
+    async def _has_added_rows(self, name: str) -> bool:
+        return self._task.counter is not None and await self._task.counter.has_added_rows(self._position.tables, name)
+
     async def _explain_added_rows(self, name: str, *, truncates: bool = False) -> str:
         """A load that the user has asked for may delete them, because that request needed a confirmation."""
         tables = self._position.tables
@@ -710,7 +713,9 @@ class LogFollower:
             state = tables.get(name, TableState())
             is_due = state.is_altering and state.live
             obstacle = ""
-            if is_due:
+            if is_due and (alteration.dropped or alteration.filled) and await self._has_added_rows(name):
+                obstacle = "its copy also has rows from elsewhere"
+            elif is_due:
                 stored = replace(alteration, schema=build_record_schema(alteration.schema, mirrors=True))
                 obstacle = await self._task.editor.alter_copy(old_name, stored, is_only_table=len(tables) == 1)
             if obstacle:

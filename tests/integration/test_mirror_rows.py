@@ -109,6 +109,32 @@ async def test_changes_during_a_load_do_not_hide_added_rows(job: Job, shop: Scra
     assert query_mirror(job) == [1, 2, 3, 99]
 
 
+async def test_a_dropped_column_spares_added_rows(job: Job, shop: ScratchDatabase) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    query_mirror(job, "INSERT INTO orders VALUES (99, 7)")
+    shop.run("ALTER TABLE orders DROP n")
+    assert "added to its copy, 1 in all" in str((await job.run()).error)
+    assert query_mirror(job, "SELECT n FROM orders ORDER BY id") == [1, 2, 3, 7]
+    query_mirror(job, "DELETE FROM orders WHERE id = 99")
+    assert (await job.run()).state == "succeeded"
+    assert query_mirror(job, "SELECT name FROM pragma_table_info('orders')") == ["id"]
+
+
+@pytest.mark.parametrize("change", ["ADD note text", "ADD note text DEFAULT 'new'", "RENAME n TO note"])
+async def test_a_new_column_spares_the_values_of_an_added_one(job: Job, shop: ScratchDatabase, change: str) -> None:
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental")
+    query_mirror(job, "ALTER TABLE orders ADD note TEXT")
+    query_mirror(job, "UPDATE orders SET note = 'mine'")
+    shop.run(f"ALTER TABLE orders {change}", "UPDATE orders SET note = note WHERE id = 1")
+    assert "rename that column there" in str((await job.run()).error)
+    query_mirror(job, "ALTER TABLE orders RENAME note TO remark")
+    assert (await job.run()).state == "succeeded"
+    assert query_mirror(job, "SELECT remark FROM orders") == ["mine"] * 3
+    assert query_mirror(job, "SELECT note FROM orders ORDER BY id") == [
+        row["note"] for row in sorted(shop.read_table("orders"), key=lambda row: row["id"])
+    ]
+
+
 async def test_several_tables_cannot_share_one_mirror(job: Job, shop: ScratchDatabase) -> None:
     with pytest.raises(ProblemError, match="several tables in one"):
         await job.submit(follow_shop(shop), mirror_into(job) | {"table": "t"}, mode="incremental", combine_streams=True)

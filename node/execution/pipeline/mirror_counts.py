@@ -177,6 +177,10 @@ class MirrorCounts:
         state.writes = 0
         return False
 
+    async def has_added_rows(self, tables: Mapping[str, TableState], table: str) -> bool:
+        count = tables[table].count
+        return count is not None and bool(await count_grown_mirrors(self._plugins, {table: max(0, count.rows)}))
+
     async def explain_added_rows(self, tables: Mapping[str, TableState], table: str, *, truncates: bool = False) -> str:
         count = tables[table].count
         cause = "its TRUNCATE" if truncates else "its new load"

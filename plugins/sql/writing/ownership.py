@@ -187,10 +187,26 @@ class TableOwnership(SinkPart):
         if table is None and not written:
             await self._refuse_twin_table(name)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
+        if {*map(self.db.fold_case, fields)} - missing - created - written:
+            await self._protect_added_values(name, fields)
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims(name)
+
+    async def _protect_added_values(self, name: str, fields: Collection[str]) -> None:
+        """Raise Permanent if a new field has the name of a column that somebody has added to our table, and filled."""
+        await self.refresh_claims(name)
+        if self.schemas.site or not await self.is_own_table(name) or await self.is_table_shared(name):
+            return
+        new = {*map(self.db.fold_case, fields)}
+        for column in await self.list_filled_columns(name):
+            if self.db.fold_case(column) in new:
+                raise Permanent(
+                    f"table {name}: the source now has a column {column}, which would overwrite the values that "
+                    "somebody has stored under that name in the copy; rename that column there, or set it to NULL",
+                    code="column",
+                )
 
     async def _refuse_twin_table(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case.
