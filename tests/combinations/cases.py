@@ -32,6 +32,8 @@ EVENTS = (
     "replay",
     "replay_late",
     "repair",
+    "delete_unlogged",
+    "empty_sink",
 )
 """The methods of `History`. Besides these, every history has inserts, updates, deletes, changed keys and a restart."""
 
@@ -118,6 +120,13 @@ class Case(NamedTuple):
         if event == "repair":
             is_log = self.kind == "file" and self.has_cursor
             return self.route == "direct" and self.has_key and not is_log
+        # A running task would race with the next two events. Other events test a load with the other transforms.
+        has_runs = self.follows_log and self.mode == "incremental" and self.transform in ("none", "filter", "mask")
+        if event == "delete_unlogged":
+            return has_runs and self.has_key and SOURCES[self.source].key_column == "id"
+        if event == "empty_sink":
+            is_reloaded = (self.route, self.scope, self.deleted_rows) == ("direct", "all-tables", "delete")
+            return has_runs and is_reloaded and self.sink not in ("clickhouse", "delta", "iceberg")
         if event in ("replay", "replay_late"):
             return not self.follows_log and (self.has_key or event == "replay")
         return True

@@ -17,7 +17,7 @@ from tests.combinations.mesh import Mesh, poll
 from tests.combinations.model import BAD_PRICE, Model
 from tests.combinations.outcomes import find_refusal, has_neighbor, is_allowed_stop
 from tests.combinations.sinks import SinkTable
-from tests.combinations.sources import NEIGHBOR, SOURCES, TABLE, Setup
+from tests.combinations.sources import NEIGHBOR, SOURCES, TABLE, ServerTable, Setup
 from tests.combinations.transforms import TRANSFORMS
 
 SECRET = "confidential"
@@ -383,6 +383,19 @@ class History:
             self._task.replay(8, yes=False)
         self._wait_for_outcome(self._model.read_copy())
         self._task.discard_dead_letters()
+
+    def delete_unlogged(self) -> None:
+        """A publication leaves out a delete, or a reorganised partition has no place for a row."""
+        assert isinstance(self._source, ServerTable)
+        [deleted] = self._pick_rows(1)
+        self._source.delete_unlogged(deleted["id"], [row["id"] for row in self._model.read_source()], self._run)
+        self._model.change_source(f"DELETE FROM {TABLE} WHERE id = {deleted['id']}")
+        assert self._run()
+
+    def empty_sink(self) -> None:
+        """Somebody empties the mirror, while the source is quiet."""
+        self._sink.delete_rows()
+        assert self._run()
 
     def repair(self) -> None:
         """Damage the sink, and change the source so that no cursor shows it."""

@@ -72,6 +72,14 @@ class SinkTable:
         elif isinstance(self._target, SqlTarget) and "user_upsert" not in self._target.refuses:
             self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}")
 
+    def delete_rows(self) -> None:
+        if isinstance(self._target, MongoTarget):
+            with self._target.open_collection(TABLE) as collection:
+                collection.delete_many({})
+        else:
+            assert isinstance(self._target, SqlTarget)
+            self._target.fetch_rows(f"DELETE FROM {TABLE}")
+
 
 def _cancel_deleted_rows(rows: list[Record]) -> list[Record]:
     """Without a key, a mirror that keeps deleted rows adds each delete as a row."""

@@ -163,6 +163,23 @@ class ServerTable(SourceTable):
         action = f"ALTER {name} TYPE bigint" if self._is_postgresql else f"MODIFY {name} bigint"
         self._db.run(f"ALTER TABLE {TABLE} {action}")
 
+    def delete_unlogged(self, key: int, keys: Sequence[int], run_task: Callable[[], object]) -> None:
+        """Delete one of the rows so that the log does not show it. `run_task` lets the task catch up beforehand."""
+        if self._is_postgresql:
+            alter = f"ALTER PUBLICATION {self._db.fetch_rows('SELECT pubname FROM pg_publication')[0]['pubname']} SET"
+            delete = f"DELETE FROM {TABLE} WHERE id = {key}"
+            self._db.run(
+                f"{alter} (publish = 'insert')", delete, f"{alter} (publish = 'insert, update, delete, truncate')"
+            )
+            return
+        partition = "(PARTITION p VALUES IN ({}))"
+        self._db.run(f"ALTER TABLE {TABLE} PARTITION BY LIST (id) {partition.format(', '.join(map(str, keys)))}")
+        run_task()
+        others = partition.format(", ".join(str(other) for other in keys if other != key))
+        self._db.run(
+            f"ALTER TABLE {TABLE} REORGANIZE PARTITION p INTO {others}", f"ALTER TABLE {TABLE} REMOVE PARTITIONING"
+        )
+
 
 class SqliteTable(SourceTable):
     def __init__(self, plugin: str, setup: Setup) -> None:
