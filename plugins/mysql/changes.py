@@ -40,6 +40,7 @@ from plugins.mysql.server import MysqlServer
 from plugins.mysql.statements import Cascade, TableName
 from plugins.mysql.transactions import Executed, Gap, Step, TransactionReader
 from plugins.sql.connection import connect_database
+from plugins.sql.database import Database
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
 
@@ -47,6 +48,8 @@ EVENTS_PER_READ = 4000
 """`read_events` returns after this many, even within a transaction."""
 SNAPSHOT_ATTEMPTS = 200
 """How often MySQL is asked for a snapshot during whose start no transaction is logged."""
+
+_SHOWS_KEYS = "show_gipk_in_create_table_and_information_schema"
 
 
 class MysqlChangesOptions(SqlChangesOptions):
@@ -78,6 +81,17 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         self._file_sizes: dict[int, int] = {}
         self._label = ""
         self._mirrors = False
+
+    async def open_connection(self) -> Database:
+        """The log has a generated invisible primary key even if the server is set to hide it from its catalogue."""
+        db = await super().open_connection()
+        try:
+            if await db.fetch_rows(f"SHOW VARIABLES WHERE variable_name = '{_SHOWS_KEYS}' AND value = 'OFF'"):
+                await db.execute(f"SET {_SHOWS_KEYS} = ON")
+        except BaseException:
+            await db.close()
+            raise
+        return db
 
     async def shutdown(self) -> None:
         stream = self._stream

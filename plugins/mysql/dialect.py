@@ -13,7 +13,7 @@ import hashlib
 import logging
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple, Self
 
@@ -214,6 +214,9 @@ sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', '')
 """Refuses values that do not fit. Stores zero dates, empty text and an AUTO_INCREMENT of 0 as they are."""
 
 
+GENERATED_KEY = "my_row_id"
+"""The invisible primary key that MySQL can add to a table without one."""
+_GENERATES_KEYS = "SHOW VARIABLES WHERE variable_name = 'sql_generate_invisible_primary_key' AND value = 'ON'"
 _SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
 """A zero date, or a time that is negative or longer than a day."""
 _COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
@@ -623,7 +626,11 @@ class Mysql(ServerDatabase):
             if _get_error_number(error.__cause__) == NO_TABLE:
                 return None
             raise
-        for column, declared, collation, _, _, default, *_ in await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"):
+        shown = await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
+        if invisible_key := await self._list_invisible_key(shown, columns):
+            listed = self.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
+            columns = {column.name: column for column in await self._describe_result(listed, source)}
+        for column, declared, collation, _, _, default, *_ in shown:
             if column in columns:
                 members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
                 declaration = f"{declared} COLLATE {collation}" if collation else declared
@@ -642,10 +649,20 @@ class Mysql(ServerDatabase):
             key=primary.columns if primary else (),
             indexes=[*filter(None, [primary]), *indexes.values()],
             prefix_indexes=[*prefix_indexes.values()],
+            has_hidden_columns=len(shown) > len(columns),
         )
 
     async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
         await self.execute(f"RENAME TABLE {self.quote_table(schema, name)} TO {self.quote_table(schema, new_name)}")
+
+    async def _list_invisible_key(self, shown: Sequence[Row], visible: Container[str]) -> list[str]:
+        """List the columns of the key that SELECT * leaves out. `shown`: the rows of SHOW FULL COLUMNS.
+
+        A sink ignores the key that its own server adds to the tables that it creates without one.
+        """
+        names = [name for name, _, _, _, key, *_ in shown if key == "PRI" and name not in visible]
+        is_generated = names == [GENERATED_KEY] and self._settings.target and not self._mariadb
+        return [] if is_generated and await self.fetch_rows(_GENERATES_KEYS) else names
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         try:
@@ -657,9 +674,12 @@ class Mysql(ServerDatabase):
         return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
+        return await self._describe_result("*", source)
+
+    async def _describe_result(self, selected: str, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self.guard_call():
-            prepared = await self.connection.prepare(f"SELECT * FROM {source} LIMIT 0")
+            prepared = await self.connection.prepare(f"SELECT {selected} FROM {source} LIMIT 0")
             result = await prepared.execute(())
             await prepared.close()
         return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]

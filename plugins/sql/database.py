@@ -167,6 +167,8 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     """The primary key, where `key` is SQLite's rowid instead."""
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
+    has_hidden_columns: bool = False
+    """Whether it has invisible columns that are not among `columns`."""
     user_rows: str = ""
     """The condition that leaves out an extension's own rows with `ALL_SCHEMAS`; see also `excludes_child_rows`."""
 
@@ -948,9 +950,12 @@ class Database(abc.ABC):
         return contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
-    async def savepoint(self, *, keep: bool = True) -> AsyncIterator[None]:
-        """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue."""
-        name = "collect_kept" if keep else "collect_undone"  # MySQL cannot nest savepoints of one name
+    async def savepoint(self, *, keep: bool = True, name: str = "") -> AsyncIterator[None]:
+        """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue.
+
+        `name`: for a block that contains other savepoints, because MySQL cannot nest those of one name.
+        """
+        name = name or ("collect_kept" if keep else "collect_undone")
         await self.execute(f"SAVEPOINT {name}")
         try:
             yield

@@ -333,11 +333,22 @@ class DestinationTable:
                 raise
             if len(rows) == 1:
                 return {first: describe_error(error)}
-            half = len(rows) // 2
-            front = Chunk(chunk.fields, chunk.rows[:half], [index for index in chunk.deleted if index < half])
-            back = Chunk(chunk.fields, chunk.rows[half:], [index - half for index in chunk.deleted if index >= half])
-            return self.find_refusals(front, key, first) | self.find_refusals(back, key, first + half)
+            front, back = _halve_chunk(chunk)
+            return self.find_refusals(front, key, first) | self.find_refusals(back, key, first + len(front.rows))
         return {}
+
+    def write_in_order(self, chunk: Chunk, key: Sequence[str], task: str) -> int:
+        """Do what `write_chunks` does, but store earlier versions of rows too if the last ones alone are refused.
+
+        Two rows can then exchange the values of a unique index, by the same steps as in the source.
+        """
+        try:
+            with self._db.begin_nested():
+                return self.write_chunks([chunk], key, task)
+        except sa.exc.DBAPIError as error:
+            if len(chunk.rows) == 1 or not is_refusal(error):
+                raise
+        return sum(self.write_in_order(half, key, task) for half in _halve_chunk(chunk))
 
     def select_keys(self, key: Sequence[str], keys: Sequence[Sequence[Any]]) -> list[sa.ColumnElement[bool]]:
         """Return a condition for each statement that looks up these keys, which are in their JSON form."""
@@ -422,6 +433,13 @@ class DestinationTable:
         step = _MAX_PARAMETERS // len(key)
         for start in range(0, len(keys), step):
             yield from self._db.execute(query.where(match_keys(key, keys[start : start + step]))).all()
+
+
+def _halve_chunk(chunk: Chunk) -> tuple[Chunk, Chunk]:
+    half = len(chunk.rows) // 2
+    front = Chunk(chunk.fields, chunk.rows[:half], [index for index in chunk.deleted if index < half])
+    back = Chunk(chunk.fields, chunk.rows[half:], [index - half for index in chunk.deleted if index >= half])
+    return front, back
 
 
 def _is_same_value(new: Any, stored: Any) -> bool:

@@ -314,7 +314,7 @@ class Writer:
                     shard, TableChange(table=write.table, rows=rows, columns=[*write.fields], key=[*write.key])
                 )
             else:
-                self._write_rows(state, shard.task, tables[write.table], [write.chunk], write.key)
+                self._write_rows(state, shard.task, tables[write.table], [write.chunk], write.key, in_order=searches)
         if shard.consumed:
             task.min_rows = {}
 
@@ -427,9 +427,16 @@ class Writer:
         state.get_task(task).min_rows[table.name] = table.delete_absent_rows(chunks, change.key)
 
     def _write_rows(
-        self, state: TargetState, task: str, table: DestinationTable, chunks: Iterable[Chunk] | None, key: Sequence[str]
+        self,
+        state: TargetState,
+        task: str,
+        table: DestinationTable,
+        chunks: Iterable[Chunk] | None,
+        key: Sequence[str],
+        *,
+        in_order: bool = False,
     ) -> None:
-        """Write chunks, and record whose rows the table has. None: delete all rows."""
+        """Write chunks, and record whose rows the table has. None: delete all rows. See also `write_in_order`."""
         table.require_exact_site()
         min_rows = state.get_task(task).min_rows
         if chunks is None:
@@ -439,7 +446,11 @@ class Writer:
         if not self._context.site:
             table.own.owner = "" if table.is_foreign(task) else task
         if table.table is not None:
-            min_rows[table.name] = max(0, min_rows.get(table.name, 0) + table.write_chunks(chunks or (), key, task))
+            if in_order:
+                grown = sum(table.write_in_order(chunk, key, task) for chunk in chunks or ())
+            else:
+                grown = table.write_chunks(chunks or (), key, task)
+            min_rows[table.name] = max(0, min_rows.get(table.name, 0) + grown)
 
     def _require_ownership(self, table: DestinationTable, task: str) -> None:
         if table.is_foreign(task):

@@ -297,3 +297,23 @@ async def test_a_restart_and_a_failover_continue_but_a_new_log_stops(
                 await task.run_task(f"DELETE FROM t; RESET {'BINARY LOGS AND GTIDS' if is_mysql else 'MASTER'}")
             await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
             assert task.list_differences() == {}
+
+
+async def test_an_invisible_primary_key_is_the_key_of_the_mirror(server: str, tmp_path: Path) -> None:
+    """The copy of `prepared` has the definition of its source, as a dump would create it."""
+    async with start_replication(server, server, tmp_path) as task:
+        is_mariadb = "MariaDB" in str(task.source.fetch_rows("SELECT version()"))
+        prepared = "CREATE TABLE prepared (my_row_id bigint unsigned AUTO_INCREMENT INVISIBLE PRIMARY KEY, n int)"
+        generated = "SET sql_generate_invisible_primary_key = ON; CREATE TABLE t (n int)"
+        task.sink.run(prepared)
+        task.change_source(f"{prepared}; {prepared.replace('prepared', 't') if is_mariadb else generated}")
+        for script in ("", "UPDATE {0} SET n = 5 LIMIT 1; DELETE FROM {0} WHERE n = 2;"):
+            for table in ("t", "prepared"):
+                task.change_source(f"{script} INSERT INTO {{0}} (n) VALUES (1), (1), (2)".format(table))
+            if not script:
+                await task.client.wait(await task.client.submit(task.build_spec()), timeout=120)
+            else:
+                await task.client.run("follow", timeout=120)
+            for query in ("SELECT my_row_id, n FROM t ORDER BY 1", "SELECT my_row_id, n FROM prepared ORDER BY 1"):
+                assert task.sink.fetch_rows(query) == task.source.fetch_rows(query)
+        assert (await task.client.diff("follow")).state == "equal"

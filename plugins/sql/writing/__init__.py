@@ -25,6 +25,7 @@ is stored exactly once.
     mirror          commits all tables of a change stream together
     alterations     renames a mirror and its columns, and drops columns
     net_changes     reduces the changes of a table to the last one for each key, and writes them
+    unique_values   lets those changes exchange values under a unique index
     verify          reports which runs and rows the database still has
     read_back       reads a table back and repairs it, for `collect diff`
 

@@ -47,6 +47,7 @@ from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.triggers import move_past_triggers
+from plugins.sql.writing.unique_values import MirrorWriter
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
 from plugins.tables.sites import build_lost_rows_error
@@ -142,7 +143,7 @@ class Mirror(SinkPart):
         await self._require_table(target)
         keyless_mode = "replace" if target.load else "append"
         mode = "upsert" if key else keyless_mode
-        writer = self._writers[target] = ChangeWriter(
+        writer = self._writers[target] = MirrorWriter(
             self.db,
             self.state,
             self.schemas,

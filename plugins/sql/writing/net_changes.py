@@ -22,7 +22,7 @@ MOVED_ROWS = "_collect_moved"
 """A temporary table with the stored rows whose keys change."""
 MAX_SINGLE_UPDATES = 10
 """Partial updates that get a statement each. More go through a temporary table, which takes five statements."""
-_VALUES = "_collect_values"
+STAGED_VALUES = "_collect_values"
 """A temporary table with the values for one statement."""
 _ORIGIN = "_collect_origin "
 """Precedes the name of a key field, for its value before the change."""
@@ -230,12 +230,14 @@ class ChangeWriter(ShardWriter):
     async def _keep_moved_rows(self, write: RowMove) -> None:
         db = self.db
         table = self.schemas.quote_table(self.get_table(write.name))
-        await self._create_scratch_table(MOVED_ROWS, f"* FROM {table}")
+        stored = await self.schemas.describe_columns(self.get_table(write.name))
+        listed = ", ".join(column.quoted for column in stored.values())  # * would leave out an invisible key
+        await self._create_scratch_table(MOVED_ROWS, f"{listed} FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
             where = db.match_encoded_keys(columns, keys[start : start + ROWS_PER_STATEMENT])
-            await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT * FROM {table} WHERE {where.text}", *where.values)
+            await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT {listed} FROM {table} WHERE {where.text}", *where.values)
 
     async def _create_scratch_table(self, name: str, selected: str) -> None:
         await self.drop_scratch_table(name)
@@ -250,13 +252,15 @@ class ChangeWriter(ShardWriter):
     async def _stage_values(
         self, table: str, columns: Sequence[Column], rows: Iterable[Row]
     ) -> AsyncIterator[list[str]]:
-        """Keep encoded rows in `_VALUES` during the block. Yields the quoted names that the columns have there."""
+        """Keep encoded rows in `STAGED_VALUES` during the block. Yields the quoted names of the columns there."""
         names = [f"_collect_{index}" for index in range(len(columns))]
         aliased = ", ".join(f"{column.quoted} AS {name}" for column, name in zip(columns, names, strict=True))
-        await self._create_scratch_table(_VALUES, f"{aliased} FROM {table}")
-        await self.db.insert_rows(None, _VALUES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
-        yield [f"{_VALUES}.{name}" for name in names]
-        await self.drop_scratch_table(_VALUES)
+        await self._create_scratch_table(STAGED_VALUES, f"{aliased} FROM {table}")
+        await self.db.insert_rows(
+            None, STAGED_VALUES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
+        )
+        yield [f"{STAGED_VALUES}.{name}" for name in names]
+        await self.drop_scratch_table(STAGED_VALUES)
 
     async def _apply_insert(self, write: TableWrite) -> None:
         if not isinstance(write, RowUpdate):
@@ -278,7 +282,9 @@ class ChangeWriter(ShardWriter):
         elif columns:
             async with self._stage_values(table, [*key_columns, *columns], map(operator.add, keys, rows)) as staged:
                 assigned = dict(zip((column.quoted for column in columns), staged[len(key_columns) :], strict=True))
-                await db.execute(db.build_joined_update(only, _VALUES, _join_on(table, key_columns, staged), assigned))
+                await db.execute(
+                    db.build_joined_update(only, STAGED_VALUES, join_on_key(table, key_columns, staged), assigned)
+                )
 
     async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
         """Copy rows from `MOVED_ROWS` to their new keys. Each of the `moves` has the old key, and then the new one."""
@@ -292,8 +298,10 @@ class ChangeWriter(ShardWriter):
         async with self._stage_values(table, [*key, *key], moves) as staged:
             selected = [*staged[len(key) :], *map(db.quote_name, others)]
             aliased = ", ".join(f"{value} AS _collect_moved_{n}" for n, value in enumerate(selected))
-            indexed = f"(SELECT DISTINCT * FROM {_VALUES}) AS {_VALUES}"  # MariaDB builds an index for a subquery
-            joined = f"{MOVED_ROWS} JOIN {indexed} ON {_join_on(MOVED_ROWS, key, staged)}"
+            indexed = (
+                f"(SELECT DISTINCT * FROM {STAGED_VALUES}) AS {STAGED_VALUES}"  # MariaDB builds an index for a subquery
+            )
+            joined = f"{MOVED_ROWS} JOIN {indexed} ON {join_on_key(MOVED_ROWS, key, staged)}"
             rows = f"SELECT * FROM (SELECT {aliased} FROM {joined}) AS moved WHERE 1 = 1"
             into = db.build_insert_prefix(table, db.quote_columns(names))
             await db.execute(f"{into} {rows} {db.build_upsert_clause(names, key_names)}")
@@ -326,6 +334,6 @@ class ChangeWriter(ShardWriter):
         return [*columns.values()], [*zip(*encoded, strict=True)]
 
 
-def _join_on(table: str, key: Sequence[Column], staged: Sequence[str]) -> str:
+def join_on_key(table: str, key: Sequence[Column], staged: Sequence[str]) -> str:
     """Return the condition that the key equals the first of the `staged` columns."""
     return " AND ".join(f"{table}.{column.quoted} = {other}" for column, other in zip(key, staged, strict=False))
