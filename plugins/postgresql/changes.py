@@ -338,6 +338,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if origin["standby"] and confirmed is None and not position.origin.get("standby"):
             raise build_promotion_error(db)
         has_failed_over = origin["timeline"] != position.origin["timeline"]
+        if confirmed is None and position.origin.get("standby") and not (origin["standby"] or has_failed_over):
+            problem = "the server is the primary, but the task's replication slot is on a standby"
+            raise Retryable(f"{db.label}: {problem}; start that standby, or let the URL lead to it", code="unreachable")
         if has_failed_over and (gap := await self._cross_fork(position, origin["timeline"])):
             return gap
         if confirmed is None:

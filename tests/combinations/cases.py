@@ -104,6 +104,12 @@ class Case(NamedTuple):
         follows_all = self.follows_sql_log and self.scope == "all-tables"
         return follows_all and is_plain and not has_own_key and self.sink in GROUP_SINKS
 
+    @property
+    def swaps_unique_values(self) -> bool:
+        """Whether the history ends with that event. It comes last, because its index would hinder other events."""
+        is_sql_mirror = self.follows_log and self.has_key and self.sink in GROUP_SINKS
+        return is_sql_mirror and (self.mode, self.route) == ("incremental", "direct") and self.transform != "keep"
+
     def is_possible(self) -> bool:
         """Check that such a task can be written down. It may still be refused."""
         return (

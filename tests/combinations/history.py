@@ -96,6 +96,8 @@ class History:
         if self._is_running:
             self._run()
             self._play_events(self.case.events[1::2])
+            if self.case.swaps_unique_values:
+                self._play_events(["swap_unique_values"])
             self.step = "end"
             self._sink.check_definition()
             self._check_secrecy()
@@ -395,6 +397,15 @@ class History:
     def empty_sink(self) -> None:
         """Somebody empties the mirror, while the source is quiet."""
         self._sink.delete_rows()
+
+    def swap_unique_values(self) -> None:
+        """Two rows exchange their values under a unique index that the user has added to the mirror."""
+        self._sink.add_unique_index(
+            next(name for name, value in self._model.list_columns().items() if value == "version")
+        )
+        first, second = self._pick_rows(2)
+        steps = ((first, next(self._serials)), (second, first["version"]), (first, second["version"]))
+        self._change_source(*(f"UPDATE {TABLE} SET version = {value} WHERE id = {row['id']}" for row, value in steps))
         assert self._run()
 
     def repair(self) -> None:

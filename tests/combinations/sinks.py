@@ -64,6 +64,10 @@ class SinkTable:
             rows.append({**values, "is_deleted": is_deleted})
         return _cancel_deleted_rows(rows) if not self._case.has_key and self._case.deleted_rows != "delete" else rows
 
+    def add_unique_index(self, column: str) -> None:
+        assert isinstance(self._target, SqlTarget)
+        self._target.fetch_rows(f"CREATE UNIQUE INDEX added ON {TABLE} ({column})")
+
     def damage_row(self, price: int) -> None:
         """Change the price of the row that has this one, if the system lets its own client do that."""
         if isinstance(self._target, MongoTarget):

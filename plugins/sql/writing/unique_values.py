@@ -12,7 +12,7 @@ import dataclasses
 import operator
 import secrets
 import uuid
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
@@ -48,7 +48,7 @@ class MirrorWriter(ChangeWriter):
                 if refused := await super().write(upserts, search=False):
                     raise refused[0].error
                 return refusals
-        await self._park_values(upserts)  # some rows are really refused, and the caller will roll back
+        await self._park_values(upserts)  # the caller repeats the refused writes, or else rolls back
         return refusals + await super().write(upserts, search=True)
 
     async def _has_other_unique_index(self, name: str) -> bool:
@@ -65,9 +65,14 @@ class MirrorWriter(ChangeWriter):
 
     async def _park_values(self, writes: Sequence[TableWrite]) -> None:
         """Give the unique columns that are about to change values that no row needs, as far as their checks allow."""
+        incoming = await self.schemas.find_foreign_keys(self.get_table(writes[0].name), incoming=True)
+        referenced = {name for key in incoming for name in key.referenced}  # ON UPDATE CASCADE would pass a NULL on
         for write in writes:
             for field, column in (await self._list_unique_columns(write)).items():
-                for spare in _list_spare_values(column, write.values[field], await self._find_highest(write, column)):
+                new = write.values[field]
+                nulls = [None] * len(new) if column.nullable and column.name not in referenced else []
+                spares = _list_spare_values(column, new, await self._find_highest(write, column))
+                for spare in filter(None, (nulls, spares)):
                     async with self._attempt("collect_parking"):
                         await self._replace_changing_values(write, field, column, spare)
                         break
@@ -156,19 +161,17 @@ def _round_up_all(values: Sequence[Any]) -> int:
     return highest + 1
 
 
-def _list_spare_values(column: Column, new: Sequence[Any], highest: int) -> Iterator[list[Any]]:
-    """Yield lists to try, with a spare value for each of the `new` ones. `highest`: above the stored numbers."""
-    count = len(new)
-    if column.nullable:
-        yield [None] * count
+def _list_spare_values(column: Column, new: Sequence[Any], highest: int) -> list[Any]:
+    """Return a spare value for each of the `new` ones; none for other types. `highest`: above the stored numbers."""
     if _is_numeric(column):
         first = max(highest, _round_up_all(new))
-        yield [*range(first, first + count)]
-    elif column.value_type.kind == "uuid":
-        yield [str(uuid.uuid4()) for _ in new]
-    elif column.kind == "text":  # it ends like the real value, which a check may demand
-        yield [f"{secrets.token_hex(8)}{value}"[: column.max_length] for value in new]
-    elif column.kind == "binary":
-        yield [base64.b64encode(secrets.token_bytes(min(16, column.max_length or 16))).decode() for _ in new]
-    elif column.kind in _TIME_SUFFIXES:
-        yield [f"{_FIRST_SPARE_DAY + timedelta(days)}{_TIME_SUFFIXES[column.kind]}" for days in range(count)]
+        return [*range(first, first + len(new))]
+    if column.value_type.kind == "uuid":
+        return [str(uuid.uuid4()) for _ in new]
+    if column.kind == "text":  # it ends like the real value, which a check may demand
+        return [f"{secrets.token_hex(8)}{value}"[: column.max_length] for value in new]
+    if column.kind == "binary":
+        return [base64.b64encode(secrets.token_bytes(min(16, column.max_length or 16))).decode() for _ in new]
+    if column.kind in _TIME_SUFFIXES:
+        return [f"{_FIRST_SPARE_DAY + timedelta(days)}{_TIME_SUFFIXES[column.kind]}" for days in range(len(new))]
+    return []
