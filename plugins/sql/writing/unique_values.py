@@ -18,6 +18,7 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES
 from plugins.sql.database import Column, SqlCondition
 from plugins.sql.writing.net_changes import STAGED_VALUES, ChangeWriter, RowMove, join_on_key
 from plugins.sql.writing.writer import RefusedWrite, TableWrite
@@ -81,7 +82,7 @@ class MirrorWriter(ChangeWriter):
         """Map fields to their columns. The columns of a partial index or of an expression are unknown, so take all."""
         rules = await self.schemas.read_write_rules(write.name)
         table = await self.schemas.describe_table(self.get_table(write.name))
-        keys = {*self.schemas.list_unique_keys(table)} if table else set()
+        keys = {key for key in self.schemas.list_unique_keys(table) if {*key} <= {*table.columns}} if table else set()
         columns = await self._find_columns(
             self.get_table(write.name), [name for name in write.values if name not in self._key]
         )
@@ -149,7 +150,7 @@ class MirrorWriter(ChangeWriter):
 
 
 def _is_numeric(column: Column) -> bool:
-    return column.kind.startswith(("integer", "decimal", "number"))
+    return column.value_type.kind in (*INTEGER_RANGES, *FLOAT_KINDS, "decimal")
 
 
 def _round_up_all(values: Sequence[Any]) -> int:
@@ -163,15 +164,16 @@ def _round_up_all(values: Sequence[Any]) -> int:
 
 def _list_spare_values(column: Column, new: Sequence[Any], highest: int) -> list[Any]:
     """Return a spare value for each of the `new` ones; none for other types. `highest`: above the stored numbers."""
+    kind = column.value_type.kind
     if _is_numeric(column):
         first = max(highest, _round_up_all(new))
         return [*range(first, first + len(new))]
-    if column.value_type.kind == "uuid":
+    if kind == "uuid":
         return [str(uuid.uuid4()) for _ in new]
-    if column.kind == "text":  # it ends like the real value, which a check may demand
-        return [f"{secrets.token_hex(8)}{value}"[: column.max_length] for value in new]
-    if column.kind == "binary":
+    if kind == "text":  # it ends like the real value, which a check may demand
+        return [f"{secrets.token_hex(8)}{value}"[: column.value_type.length or column.max_length] for value in new]
+    if kind == "binary":
         return [base64.b64encode(secrets.token_bytes(min(16, column.max_length or 16))).decode() for _ in new]
-    if column.kind in _TIME_SUFFIXES:
-        return [f"{_FIRST_SPARE_DAY + timedelta(days)}{_TIME_SUFFIXES[column.kind]}" for days in range(len(new))]
+    if kind in _TIME_SUFFIXES:
+        return [f"{_FIRST_SPARE_DAY + timedelta(days)}{_TIME_SUFFIXES[kind]}" for days in range(len(new))]
     return []
