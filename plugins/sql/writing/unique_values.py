@@ -68,15 +68,17 @@ class MirrorWriter(ChangeWriter):
         """Give the unique columns that are about to change values that no row needs, as far as their checks allow."""
         incoming = await self.schemas.find_foreign_keys(self.get_table(writes[0].name), incoming=True)
         referenced = {name for key in incoming for name in key.referenced}  # ON UPDATE CASCADE would pass a NULL on
+        parked = 0
         for write in writes:
             for field, column in (await self._list_unique_columns(write)).items():
                 new = write.values[field]
                 nulls = [None] * len(new) if column.nullable and column.name not in referenced else []
-                spares = _list_spare_values(column, new, await self._find_highest(write, column))
+                spares = _list_spare_values(column, new, await self._find_highest(writes, field, column) + parked)
                 for spare in filter(None, (nulls, spares)):
                     async with self._attempt("collect_parking"):
                         await self._replace_changing_values(write, field, column, spare)
                         break
+            parked += len(write.records)
 
     async def _list_unique_columns(self, write: TableWrite) -> dict[str, Column]:
         """Map fields to their columns. The columns of a partial index or of an expression are unknown, so take all."""
@@ -94,13 +96,13 @@ class MirrorWriter(ChangeWriter):
             and column.name not in rules.generated | rules.frozen
         }
 
-    async def _find_highest(self, write: TableWrite, column: Column) -> int:
-        """Return an integer that no stored or new number of the column exceeds."""
+    async def _find_highest(self, writes: Sequence[TableWrite], field: str, column: Column) -> int:
+        """Return an integer above the stored and the new numbers of a column; 0 for other types."""
         if not _is_numeric(column):
             return 0
-        table = self.schemas.quote_table(self.get_table(write.name))
+        table = self.schemas.quote_table(self.get_table(writes[0].name))
         [[stored]] = await self.db.fetch_rows(f"SELECT max({column.quoted}) FROM {table}")
-        return _round_up_all([stored])
+        return _round_up_all([stored, *(value for write in writes for value in write.values.get(field, ()))])
 
     async def _replace_changing_values(self, write: TableWrite, field: str, column: Column, spare: list[Any]) -> None:
         name = self.get_table(write.name)
@@ -162,12 +164,11 @@ def _round_up_all(values: Sequence[Any]) -> int:
     return highest + 1
 
 
-def _list_spare_values(column: Column, new: Sequence[Any], highest: int) -> list[Any]:
-    """Return a spare value for each of the `new` ones; none for other types. `highest`: above the stored numbers."""
+def _list_spare_values(column: Column, new: Sequence[Any], start: int) -> list[Any]:
+    """Return a spare value for each of the `new` ones; none for other types. `start`: the first free number or day."""
     kind = column.value_type.kind
     if _is_numeric(column):
-        first = max(highest, _round_up_all(new))
-        return [*range(first, first + len(new))]
+        return [*range(start, start + len(new))]
     if kind == "uuid":
         return [str(uuid.uuid4()) for _ in new]
     if kind == "text":  # it ends like the real value, which a check may demand
@@ -175,5 +176,5 @@ def _list_spare_values(column: Column, new: Sequence[Any], highest: int) -> list
     if kind == "binary":
         return [base64.b64encode(secrets.token_bytes(min(16, column.max_length or 16))).decode() for _ in new]
     if kind in _TIME_SUFFIXES:
-        return [f"{_FIRST_SPARE_DAY + timedelta(days)}{_TIME_SUFFIXES[kind]}" for days in range(len(new))]
+        return [f"{_FIRST_SPARE_DAY + timedelta(start + days)}{_TIME_SUFFIXES[kind]}" for days in range(len(new))]
     return []
