@@ -397,6 +397,7 @@ class History:
     def empty_sink(self) -> None:
         """Somebody empties the mirror, while the source is quiet."""
         self._sink.delete_rows()
+        assert self._run()
 
     def swap_unique_values(self) -> None:
         """Two rows exchange their values under a unique index that the user has added to the mirror."""
