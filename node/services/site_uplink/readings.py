@@ -126,7 +126,7 @@ class SourceReadings:
         """Serve the requests with a job, until that fails. Returns the reply that says so."""
         call = self._host.rpc.call_local
         spec = build_companion(msgspec.convert(task.spec, TaskSpec), Comparison(task=task.id), REQUESTED)
-        key = JobKey(task.id, "", "serve-source")
+        key = JobKey(f"{task.id}.{REQUESTED}", "", "serve-source")  # the task has other bound names than its companion
         job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, load_ms=read_wall_ms())
         local = await call(OpenSession(job, node=self._host.core.me))
         try:
