@@ -117,6 +117,21 @@ class MirrorCounter(Protocol):
         """Return those of the named tables whose copies somebody else has emptied or dropped."""
 
 
+class Renames(msgspec.Struct, frozen=True, kw_only=True):
+    """What has come to stand under the names of a table since its known version.
+
+    Attributes:
+        is_replaced: Another table may have taken its place.
+        former_name: The name that this other table had, if it is known.
+        columns: The old and the new name of each renamed column.
+
+    """
+
+    is_replaced: bool = False
+    former_name: str = ""
+    columns: tuple[tuple[str, str], ...] = ()
+
+
 class Alteration(msgspec.Struct, frozen=True, kw_only=True):
     """A change of a table's definition whose effect on the rows is known, so that its mirror needs no load.
 
@@ -180,8 +195,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         get_rules: Returns the rules for the table with this name.
         admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
             holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
-        explain_unmasking: `explain_unmasking(table, former_name, renamed)` says how a rename may let hidden values pass
-            under a name that the task has admitted; "" if it cannot. `renamed`: old name of a column -> new name.
+        explain_unmasking: Says how these renames of a table may let hidden values pass under a name that the task has
+            admitted; "" if they cannot.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
         needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
@@ -200,7 +215,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
     admit_table: Callable[..., bool] = lambda _, **__: True
-    explain_unmasking: Callable[[str, str, dict[str, str]], str] = lambda *_: ""
+    explain_unmasking: Callable[[str, Renames], str] = lambda *_: ""
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
     needs_old_rows: bool = False

@@ -49,6 +49,7 @@ from collect_node.plugin.changes import (
     Alteration,
     ChangePosition,
     ChangeStep,
+    Renames,
     TableState,
 )
 from collect_node.plugin.types import INT64, TEXT
@@ -459,7 +460,8 @@ class LogFollower:
         is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
         is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest
-        if not is_requested and await self._stop_unmasked_table(name, state, info):
+        renames = replace(info.renames, is_replaced=True) if state.status == "dropped" else info.renames
+        if not is_requested and await self._stop_unmasked_table(name, state, renames):
             state.version = info.version
             return
         problem = info.problem
@@ -492,12 +494,12 @@ class LogFollower:
             state.digest = rules.digest
             state.refreshed = max(state.refreshed, rules.refreshed)
 
-    async def _stop_unmasked_table(self, name: str, state: TableState, info: TableInfo) -> bool:
+    async def _stop_unmasked_table(self, name: str, state: TableState, renames: Renames) -> bool:
         """Stop a table that a rename may have given hidden values. Only the user starts it again."""
         if state.status == "stopped" and state.code == _UNMASKED_CODE:
             return True
         label = self._source.options.stream or name
-        if not (cause := self._task.explain_unmasking(label, info.former_name, dict(info.renamed))):
+        if not (cause := self._task.explain_unmasking(label, renames)):
             return False
         command = f"{self._source.context.refresh_command} --stream {shlex.quote(name)}"
         remedy = f"correct its transforms in [streams], or run `{command}` to copy it with the present ones"
@@ -659,9 +661,10 @@ class LogFollower:
         name, alteration = alter
         state = self._position.tables.get(name)
         editor = self._task.editor
-        if state is None or not (state.live or state.load) or (state.live and self._stops.get_fault(name)):
+        renames = Renames(columns=tuple(alteration.renamed.items()))
+        if state is None or await self._stop_unmasked_table(name, state, renames):
             return
-        if await self._stop_unmasked_table(name, state, TableInfo(None, renamed=tuple(alteration.renamed.items()))):
+        if not (state.live or state.load) or (state.live and self._stops.get_fault(name)):
             return
         if {*CHANGE_FIELDS}.intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
             await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))

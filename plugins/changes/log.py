@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import Alteration, ChangePosition
+from collect_node.plugin.changes import Alteration, ChangePosition, Renames
 from plugins.changes.stops import StopsTables
 from plugins.table_names import matches_name
 
@@ -87,8 +87,7 @@ class TableInfo(NamedTuple):
             filter. Values that the log omits are therefore read from the table.
         alter: Set if it has changed since the known version in a way that needs no load. It names the table as it was
             known. If the task `may_alter` it, all later events must have the new definition, also the older ones.
-        former_name: If another known table has taken its place since the known version: the name of that table.
-        renamed: The old and the new name of each column that was renamed since the known version.
+        renames: Those since the known version. They may bring masked values under a name that has no mask.
 
     """
 
@@ -100,8 +99,7 @@ class TableInfo(NamedTuple):
     old_rows_remedy: str = ""
     needs_full_rows: bool = False
     alter: Alter | None = None
-    former_name: str = ""
-    renamed: tuple[tuple[str, str], ...] = ()
+    renames: Renames = Renames()
 
 
 class TablePage(NamedTuple):

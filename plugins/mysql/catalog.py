@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.changes import ChangePosition, Renames
 from plugins.changes.log import Reload, TableInfo
 from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.mysql.binlog_members import parse_members
@@ -514,4 +514,6 @@ def _is_keyless(definition: TableDefinition | None) -> bool:
 
 
 def _build_info(definition: TableDefinition, reload: Reload | None) -> TableInfo:
-    return TableInfo(definition.version, reload, definition.problem, definition.warning, _is_keyless(definition))
+    """A table of MySQL has no id. After a statement that was not followed, it may be any other one."""
+    info = TableInfo(definition.version, reload, definition.problem, definition.warning, _is_keyless(definition))
+    return info._replace(renames=Renames(is_replaced=reload is not None and not reload.compatible))

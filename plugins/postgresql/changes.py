@@ -40,7 +40,15 @@ from collect_node.plugin import (
     Retryable,
     Schema,
 )
-from collect_node.plugin.changes import Alteration, ChangeContext, ChangePosition, ChangePreview, SlotSize, TableState
+from collect_node.plugin.changes import (
+    Alteration,
+    ChangeContext,
+    ChangePosition,
+    ChangePreview,
+    Renames,
+    SlotSize,
+    TableState,
+)
 from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import Alter, CatalogChange, Commit, Event, Reload, TableInfo, Truncate
@@ -846,11 +854,11 @@ def _add_renames(table: CatalogTable, info: TableInfo, known: Mapping[str, Any])
         return info
     if postgresql_catalog.parse_identity(version)[0] == table.oid:
         change = compare_forms(postgresql_catalog.parse_form(version), table.form)
-        return info._replace(renamed=tuple(change.renamed.items()))
+        return info._replace(renames=Renames(columns=tuple(change.renamed.items())))
     names = (
         name for name, other in known.items() if other and postgresql_catalog.parse_identity(other)[0] == table.oid
     )
-    return info._replace(former_name=next(names, ""))
+    return info._replace(renames=Renames(is_replaced=True, former_name=next(names, "")))
 
 
 async def _describe_columns(db: Any, table: CatalogTable) -> list[Column]:

@@ -186,19 +186,21 @@ async def test_a_source_cannot_change_the_position_that_it_resumes_from() -> Non
     assert stored["origin"] == {"earlier": {"7": [2, "form"]}}
 
 
-@pytest.mark.parametrize("server_name", ["postgresql_logical"])
+@pytest.mark.parametrize("server_name", ["postgresql_logical", "mysql8"])
 async def test_a_rename_to_a_known_name_lifts_no_mask(task: Follower) -> None:
-    for name, text in {"people": "secret", "swapped": "secret", "archive": "plain", "other": "plain"}.items():
+    for name, text in {"people": "secret", "swapped": "secret", "slow": "secret", "archive": "", "other": ""}.items():
         task.change_source(f"CREATE TABLE {name} (id int PRIMARY KEY, a text, b text)")
         task.change_source(f"INSERT INTO {name} VALUES (1, 'plain', '{text}')")
     masked = {"transform": [{"plugin": "fields", "mask": {"b": "redact"}}]}
-    await task.client.wait(await task.submit(streams={"people": masked, "swapped": masked}), timeout=120)
+    await task.client.wait(await task.submit(streams=dict.fromkeys(["people", "swapped", "slow"], masked)), timeout=120)
     task.change_source("""
-        DROP TABLE archive; ALTER TABLE people RENAME TO archive; CREATE TABLE people (LIKE archive INCLUDING ALL);
-        ALTER TABLE swapped DROP a; ALTER TABLE swapped RENAME b TO a; ALTER TABLE swapped ADD b text;
+        DROP TABLE archive; ALTER TABLE people RENAME TO archive;
+        CREATE TABLE people (id int PRIMARY KEY, a text, b text);
+        ALTER TABLE swapped DROP a; ALTER TABLE swapped RENAME COLUMN b TO a; ALTER TABLE swapped ADD b text;
         INSERT INTO archive VALUES (2, 'plain', 'secret'); INSERT INTO swapped VALUES (2, 'secret', 'secret')""")
-    for step in range(2):
-        with pytest.raises(RunFailed, match=r"was called people.*was renamed to a"):
+    for step, (old, new) in enumerate([("b", "spare"), ("a", "b"), ("spare", "a")]):
+        task.change_source(f"ALTER TABLE slow RENAME COLUMN {old} TO {new}")
+        with pytest.raises(RunFailed, match=r"archive.* people, which has other transforms"):
             await task.run_task(f"UPDATE other SET a = '{step}'; ALTER TABLE archive ADD c{step} int")
         assert task.sink.read_table("other")[0]["a"] == str(step)
         assert "secret" not in str([task.sink.read_table(name) for name in task.list_tables(task.sink)])

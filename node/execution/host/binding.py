@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED, Renames
 from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -59,7 +59,10 @@ class _Step(NamedTuple):
 
 
 class StreamNames:
-    """What a task says about the fields of one stream. `named`: the fields that it expects to reach the sinks."""
+    """What a task says about the fields of one stream. `named`: the fields that it expects to reach the sinks.
+
+    `hidden`: those that it masks or drops by name. `hides_unnamed`: it may hide others too, as with `keep`.
+    """
 
     def __init__(self, spec: TaskSpec, registry: PluginRegistry, stream: str, *, is_one_of_several: bool) -> None:
         rule = streams.merge_stream_rules(spec, stream)
@@ -67,12 +70,17 @@ class StreamNames:
         self.steps: list[_Step] = []
         self.uses: list[FieldUse] = []
         self.named: set[str] = set()
+        self.hidden: set[str] = set()
+        self.hides_unnamed = False
+        self.hiding_steps: list[PluginTable] = []
         self.evolves = False
         for index, table in enumerate([*spec.transform, *rule.transform]):
             self.steps.append(step := _describe_step(registry, table))
             if step.names.stream in ("", stream):
                 is_own = step.names.stream or (own is not None and table in own.transform)
                 self._add_step(index, step.names, is_shared=is_one_of_several and not is_own)
+                if step.names.hides:
+                    self._add_hiding_step(table, step.names)
         needed = [(option, name) for sink in spec.sink for option, name in list_needed_fields(sink)]
         self.uses += [FieldUse(SINK, option, name, is_one_of_several) for option, name in needed]
         self.uses += [FieldUse(SINK, "key", name, own is None or not own.key) for name in rule.key or ()]
@@ -94,6 +102,12 @@ class StreamNames:
         ]
         self.named.update(names.outputs)
         self.evolves = self.evolves or names.accepts_new_fields
+
+    def _add_hiding_step(self, table: PluginTable, names: TransformNames) -> None:
+        hidden = {name for option, name in names.uses if option in ("mask", "drop")}
+        self.hiding_steps.append(table)
+        self.hidden |= hidden
+        self.hides_unnamed |= not hidden or any(option == "keep" for option, _ in names.uses)
 
 
 def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:
@@ -321,21 +335,31 @@ class NameBinder:
             self._report_held({name: []}, f"the new table {name!r} is held back", "set skip = true for it in [streams]")
         return False
 
-    def explain_unmasking(self, stream: str, former_name: str, renamed: Mapping[str, str]) -> str:
-        """Say how a rename may let hidden values pass under a name that is admitted already; "" if it cannot.
-
-        `former_name`: that of the table which has replaced `stream`, or "". `renamed`: old column name -> new one.
-        """
+    def explain_unmasking(self, stream: str, renames: Renames) -> str:
+        """Say how a rename may let hidden values pass under a name that is admitted already; "" if it cannot."""
         if not self._holds_columns(stream):
             return ""
-        named = self.describe_stream(stream).named
-        if former_name and {*self.describe_stream(former_name).named}.difference(named):
-            return f"it was called {former_name}, which has other transforms"
-        known = self._list_known_fields(stream)
-        for old, new in renamed.items():
-            if old in named and new in known and new not in named:
-                return f"column {old}, which a transform names, was renamed to {new}"
+        names = self.describe_stream(stream)
+        exposed = self._list_known_fields(stream) - _MARKERS - names.hidden
+        if renames.former_name and self._hides_more(renames.former_name, stream, exposed):
+            return f"it was called {renames.former_name}, which has other transforms"
+        if renames.is_replaced and not renames.former_name:
+            for other in sorted({*self._earlier.columns, *self.found.columns} - {stream}):
+                if self._hides_more(other, stream, exposed):
+                    return f"it may have been replaced by the table {other}, which has other transforms"
+        for old, new in renames.columns:
+            was_held = old not in self._list_known_fields(stream)
+            if new in exposed and (was_held or old in names.hidden or (names.hides_unnamed and old not in names.named)):
+                return f"column {old}, which the task hides, was renamed to {new}"
         return ""
+
+    def _hides_more(self, other: str, stream: str, exposed: frozenset[str]) -> bool:
+        """Check whether another stream hides fields that would reach the sinks as the `exposed` ones of `stream`."""
+        theirs = self.describe_stream(other)
+        own = self.describe_stream(stream)
+        if theirs.hides_unnamed and theirs.hiding_steps != own.hiding_steps:
+            return bool(exposed)
+        return not exposed.isdisjoint(theirs.hidden)
 
     def hold_new_fields(self, stream: str, source: Batch, result: Batch) -> Batch:
         """Return the transformed batch without what is held back. Raises Permanent if it cannot be left out."""
