@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from obstore.store import S3Store
 
 ROOT = Path(__file__).parents[1]
-START_TIMEOUT = 120.0
-"""Seconds that a server gets to answer. It takes a few, but this host may be busy."""
+START_TIMEOUT = 300.0
+"""Seconds that a server gets to answer. It takes a few, but RabbitMQ has needed over two minutes on a busy host."""
 SERVER_NAMES = frozenset(
     {
         "azurite",
@@ -442,7 +442,7 @@ def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
         "RABBITMQ_MNESIA_BASE": str(folder / "mnesia"),
         "RABBITMQ_NODENAME": f"t{port}@localhost",
         "RABBITMQ_PID_FILE": str(folder / "rabbit.pid"),
-        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +sbwt none",
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none",
         "RABBITMQ_SERVER_START_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
     }
     names = [find_program("epmd"), "-port", str(port + 2), "-address", "127.0.0.1"]
