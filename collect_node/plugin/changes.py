@@ -153,6 +153,11 @@ class Alteration(msgspec.Struct, frozen=True, kw_only=True):
     new_name: str = ""
 
     @property
+    def is_compatible(self) -> bool:
+        """Whether later changes fit the copy, even if it has not been altered."""
+        return not (self.dropped or self.renamed or self.widened or self.new_name)
+
+    @property
     def changes_rows(self) -> bool:
         """Whether a stored row differs from that of the source afterwards, by a name or by a value."""
         return bool(self.dropped or self.renamed or self.filled or self.new_name)
@@ -274,7 +279,8 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
         min_rows: The rows that the last count has found in its mirror, less those that the task has deleted since.
         writes: The changes and loads that its mirror has got since that count.
-        is_altering: Its copy is altered after this checkpoint. If the task resumes here, the table needs a load.
+        altering: Set if its copy is altered after this checkpoint. If the task resumes here, the table needs a load. It
+            stays live meanwhile if the alteration `is_compatible`.
 
     """
 
@@ -293,7 +299,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     count: RowCount | None = None
     min_rows: int = 0
     writes: int = 0
-    is_altering: bool = False
+    altering: Literal["", "compatible", "incompatible"] = ""
 
     def forget_counts(self) -> None:
         """Note that a load has replaced the rows of the mirror."""

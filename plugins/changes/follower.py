@@ -7,7 +7,7 @@ had. A transaction that is larger than a window spans several. It has no checkpo
 The catalogue is read every few seconds, because a log does not show everything: new tables, for example, or a column
 that was added with a default.
 
-An `Alteration` is applied to a mirror between two commits. The first marks the table as `is_altering`, and the second
+An `Alteration` is applied to a mirror between two commits. The first marks the table as `altering`, and the second
 removes the mark. A task that resumes at the first cannot know how far the sink has got, so it loads the table again.
 """
 
@@ -118,6 +118,8 @@ class LogFollower:
         """A table that has left the catalogue -> the position up to which the log may still have its changes."""
         self._alterations: dict[str, Alter] = {}
         """Table -> what must be applied to its copy after the next commit."""
+        self._interrupted: set[str] = set()
+        """The tables whose copies an earlier attempt may have altered in part, until their loads have begun."""
         self._seen = Counter[str]()
         """Table -> its changes in the current transaction."""
         self._log_end: tuple[Any, float] | None = None
@@ -204,8 +206,10 @@ class LogFollower:
         self._parts = now = int(source.context.clock() * 1e6)
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
-        for state in self._position.tables.values():
-            state.live = state.live and not state.is_altering
+        for name, state in self._position.tables.items():
+            if state.altering:
+                state.live = state.live and state.altering == "compatible"
+                self._interrupted.add(name)
         await self._poll_catalog()
         self._is_first = False
         self._has_copy = False
@@ -487,7 +491,7 @@ class LogFollower:
             self._loads.add_load(name, state, keyless=info.keyless)
         elif state.version not in (None, info.version):
             self._urgent = True
-            if self._task.mirrors and not (info.alter or state.is_altering):
+            if self._task.mirrors and not (info.alter or state.altering):
                 await self._announce_columns(name)
         state.version = info.version
         if not problem:
@@ -532,12 +536,12 @@ class LogFollower:
         rules = self._task.get_rules(name)
         if state.status:
             return Reload(name, "it is back" if state.status == "dropped" else "it can be followed again")
-        if state.is_altering and not state.live:
-            return Reload(name, "the task was interrupted while it altered the copy")
         if info.reload is not None:
             return info.reload
         if rules.digest != state.digest:
             return Reload(name, "its settings in [streams] have changed")
+        if name in self._interrupted:
+            return Reload(name, "the task was interrupted while it altered the copy", compatible=True)
         if rules.refreshed > state.refreshed:
             return Reload(name, "a full refresh was requested", compatible=True)
         if state.load and state.ranges is not None and state.version not in (None, info.version):
@@ -557,8 +561,9 @@ class LogFollower:
             await self._stop_table(name, "stopped", problem)
             return
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
-        state.live = state.live and reload.compatible and not (info.keyless or state.is_altering)
-        state.is_altering = False
+        state.live = state.live and reload.compatible and not (info.keyless or state.altering == "incompatible")
+        state.altering = ""
+        self._interrupted.discard(name)
         state.load = load
         state.ranges = None
         state.status = ""
@@ -584,7 +589,7 @@ class LogFollower:
             is_repeated = bool(state.code) and state.reason == reason
             self._loads.cancel_load(name)
             state.live = False
-            state.is_altering = False
+            state.altering = ""
             state.load = ""
             state.ranges = None
             state.status = status
@@ -672,10 +677,10 @@ class LogFollower:
             self._note_new_name(alter)
         elif not (alteration.changes_rows or (alteration.widened and self._task.mirrors)):
             self._announce_alteration(alter)
-        elif state.load:
+        elif state.load or name in self._interrupted:
             await self._reload_altered_table(alter, "")
         elif self._task.may_alter(name):
-            state.is_altering = True
+            state.altering = "compatible" if alteration.is_compatible else "incompatible"
             self._alterations[name] = alter
         elif _is_plain_widening(alteration):
             self._announce_alteration(alter)
@@ -692,9 +697,14 @@ class LogFollower:
         old = alter.table
         new = alter.alteration.new_name
         is_free = new not in tables and self._selects_table(new)
-        if is_free and tables[old].live and not tables[old].load and self._task.may_rename(old, new):
+        if (
+            is_free
+            and tables[old].live
+            and not (tables[old].load or tables[old].altering)
+            and self._task.may_rename(old, new)
+        ):
             self._dropped.pop(old, None)
-            tables[new] = replace(tables.pop(old), is_altering=True)
+            tables[new] = replace(tables.pop(old), altering="incompatible")
             tables[new].forget_counts()  # the last changes are counted under its old name
             self._alterations[new] = alter
 
@@ -703,8 +713,7 @@ class LogFollower:
         if name in self._dropped and not self._task.mirrors:  # there is nothing to load, and the changes go on
             return
         reason = alteration.describe() + (f", and {obstacle}" if obstacle else "")
-        is_compatible = not (alteration.dropped or alteration.renamed or alteration.widened)
-        await self._handle_event(Reload(name, reason, compatible=is_compatible))
+        await self._handle_event(Reload(name, reason, compatible=alteration.is_compatible))
 
     async def _alter_copies(self) -> bool:
         """Apply the alterations whose marks were just committed. Returns whether there were any."""
@@ -714,7 +723,7 @@ class LogFollower:
         for name, (old_name, alteration) in pending.items():
             assert self._task.editor is not None
             state = tables.get(name, TableState())
-            is_due = state.is_altering and state.live
+            is_due = bool(state.altering) and state.live
             obstacle = ""
             if is_due and (alteration.dropped or alteration.filled) and await self._has_added_rows(name):
                 obstacle = "its copy also has rows from elsewhere"
@@ -723,7 +732,7 @@ class LogFollower:
                 obstacle = await self._task.editor.alter_copy(old_name, stored, is_only_table=len(tables) == 1)
             if obstacle:
                 await self._reload_altered_table(Alter(name, alteration), obstacle)
-            state.is_altering = False
+            state.altering = ""
             if name != old_name and (obstacle or not is_due):
                 tables.setdefault(old_name, TableState(version=state.version))
                 await self._stop_table(old_name, "dropped", _DROPPED_EARLY)
