@@ -192,7 +192,7 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0, standalone: bool = Fal
         find_program("mongod"),
         *(f"--dbpath={data}", f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket"),
         *(() if standalone else ("--replSet=rs",)),
-        *("--wiredTigerCacheSizeGB=0.25", "--setParameter=diagnosticDataCollectionEnabled=false"),
+        *("--wiredTigerCacheSizeGB=1", "--setParameter=diagnosticDataCollectionEnabled=false"),
         *("--setParameter=enableTestCommands=1", "--setParameter=shutdownTimeoutMillisForSignaledShutdown=0"),
         *flags,
     ]

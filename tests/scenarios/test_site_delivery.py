@@ -467,8 +467,7 @@ async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops,
     await mesh.client.relabel_site("west", {"test": "typo"}, yes=True)
     await wait_until(has_no_slot, "the replication slot is dropped", 120, 0.2)
     await mesh.client.relabel_site("west", {"test": shops.label}, yes=True)
-    await mesh.wait_for_report("west", task, lambda at: "--site west --full-refresh" in str(at.error))
-    await mesh.client.control_task(task, "run", {"full_refresh": True}, site="west", yes=True)
+    await mesh.wait_for_report("west", task, lambda at: "It loads all tables again" in str(at.warnings))
     await sell_and_recover()
 
     async with site.open_client() as owner:

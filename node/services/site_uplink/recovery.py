@@ -19,9 +19,9 @@ ACCEPTED = (
 )
 RESTARTED = "the sink has records from another installation of this site; a new run replaces them"
 RELOADED = (
-    "the source has discarded changes that the sink does not have, because the site was restored or cloned, or has "
-    "lost its buffer. It loads all tables again. The sink keeps the rows that it keeps by design, but a history lacks "
-    "those changes"
+    "the source has discarded changes that the sink does not have, because the site was restored or cloned, has lost "
+    "its buffer, or was assigned this task again. It loads all tables again. The sink keeps the rows that it keeps by "
+    "design, but a history lacks those changes"
 )
 NOT_RELOADED = "it was not reloaded, because it has no key and its rows would be stored twice"
 DISCARDED = (
