@@ -314,6 +314,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def shown_reason(self) -> str:
+        """The `reason` that belongs to `shown_status`."""
         return f"{self.reason} (a new load is running)" if self.code and self.load else self.reason
 
 

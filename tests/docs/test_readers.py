@@ -1,4 +1,4 @@
-"""The examples that read a folder of files work on what the sink writes."""
+"""The examples for other people's readers and servers work."""
 
 import json
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 
 from plugins.files.writing import manifest
 from tests.docs.blocks import DOCS, read_blocks
+from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb
 
 
@@ -21,6 +22,14 @@ async def test_the_pages_of_a_manifest_are_followed(tmp_path: Path, monkeypatch:
     names: dict[str, Any] = {"json": json, "folder": folder}
     exec(code, names)
     assert sorted(names["files"]) == task.list_files()
+
+
+def test_the_publication_has_a_column_list_and_a_row_filter(postgresql_logical: str) -> None:
+    shop = ScratchDatabase(postgresql_logical)
+    shop.run("CREATE TABLE customers (id int PRIMARY KEY, name text, card text)", "CREATE TABLE orders (shop text)")
+    shop.run(*read_blocks(DOCS / "changes.md", "sql"))
+    tables = shop.fetch_rows("SELECT attnames::text, rowfilter FROM pg_publication_tables ORDER BY tablename")
+    assert [tuple(row.values()) for row in tables] == [("{id,name}", None), ("{shop}", "(shop = 'north'::text)")]
 
 
 @pytest.mark.parametrize(("page", "name", "totals"), [("fields.md", "orders", [6]), ("parquet.md", "sales", [5, 6])])

@@ -2,6 +2,8 @@
 
 from itertools import pairwise
 
+from typing import Any
+
 import msgspec
 import pytest
 
@@ -59,6 +61,16 @@ def drain_node(desk: CoreHarness, desks: list[CoreHarness]) -> None:
     )
 
 
+def advance_and_obey_stops(desks: list[CoreHarness], seconds: int, **faults: Any) -> None:
+    """A slot moves only when its jobs have stopped, or have taken too long for that."""
+    for _ in range(2 * seconds):
+        advance_all(desks, 0.5, **faults)
+        for desk in desks:
+            while desk.stops:
+                if (job := desk.jobs.get(desk.stops.pop()[0])) is not None:
+                    desk.end_job(job, "stopped")
+
+
 def test_a_drained_node_keeps_its_copies_until_the_new_replicas_have_them() -> None:
     desks, ids = make_mesh("abcd")
     leaving = desks[0]
@@ -83,11 +95,9 @@ def test_a_drained_node_hands_over_every_slot_and_its_jobs() -> None:
     leaving = desks[0]
     assert leaving.core.scheduler.owned_slots
     drain_node(leaving, desks)
-    advance_all(desks, 3.0)
+    advance_and_obey_stops(desks, 3)
     assert not leaving.core.scheduler.owned_slots
-    assert {key for key, _ in leaving.stops} >= set(leaving.jobs)
-    for job in list(leaving.jobs.values()):
-        leaving.end_job(job, "stopped")
+    assert not leaving.jobs, "each was asked to stop"
     advance_all(desks, 3.0)
     assert leaving.core.executor.active_count == 0
     stewards = {desks[1].core.find_task_steward(task) for task in ids}
@@ -104,9 +114,9 @@ def test_a_slot_is_not_handed_over_before_its_new_replica_has_it() -> None:
     members = [make_drained_member("a"), *(make_member(name) for name in "bcd")]
     for desk in desks:
         desk.set_members(*members)
-    advance_all(desks, 4.0, lose=messages.CopyReply)
+    advance_and_obey_stops(desks, 4, lose=messages.CopyReply)
     assert set(leaving.core.scheduler.owned_slots) == before
-    advance_all(desks, 4.0)
+    advance_and_obey_stops(desks, 4)
     assert not leaving.core.scheduler.owned_slots
 
 
