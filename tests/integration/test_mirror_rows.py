@@ -135,6 +135,19 @@ async def test_a_new_column_spares_the_values_of_an_added_one(job: Job, shop: Sc
     ]
 
 
+async def test_a_reload_keeps_the_values_of_an_added_column_or_waits(job: Job, shop: ScratchDatabase) -> None:
+    copy = ScratchDatabase(shop.url.rpartition("/")[0])
+    await job.submit(follow_shop(shop), {"plugin": "sql", "url": copy.url, "table": "{stream}"}, mode="incremental")
+    copy.run("ALTER TABLE orders ADD note text", "UPDATE orders SET note = 'mine'")
+    shop.run("ALTER TABLE orders ADD share float DEFAULT random()")
+    assert (await job.run()).state == "succeeded"
+    shop.run("ALTER TABLE orders ALTER id TYPE bigint")
+    assert "that somebody has stored in note" in str((await job.run()).error)
+    assert [row["note"] for row in copy.read_table("orders")] == ["mine"] * 3
+    copy.run("UPDATE orders SET note = NULL")
+    assert (await job.run()).state == "succeeded"
+
+
 async def test_several_tables_cannot_share_one_mirror(job: Job, shop: ScratchDatabase) -> None:
     with pytest.raises(ProblemError, match="several tables in one"):
         await job.submit(follow_shop(shop), mirror_into(job) | {"table": "t"}, mode="incremental", combine_streams=True)

@@ -474,9 +474,22 @@ class Mirror(SinkPart):
         for merges, names in groups.items():
             transfer = RowTransfer(self.db, self.schemas, self.ownership, self._names)
             await transfer.prepare_tables([(name, self._name_staging(name)) for name in names], starts_over=not merges)
+            if not (merges or self.db.transactional_ddl):
+                await self._protect_added_values(transfer, names)
             await transfer.rebuild_tables(self._shards)
             transfers.append((transfer, names))
         return transfers
+
+    async def _protect_added_values(self, transfer: RowTransfer, names: Sequence[str]) -> None:
+        """Raise Permanent if a load would empty a column that somebody has added."""
+        for name in names:
+            with self._names.blame(name):
+                if columns := await transfer.list_endangered_columns(name):
+                    raise Permanent(
+                        f"the new load of table {name} would delete the values that somebody has stored in "
+                        f"{', '.join(columns)}; save them in another table, and set them to NULL",
+                        code="column",
+                    )
 
     def _name_staging(self, name: str) -> str:
         return self._name_table(_Target(name, self._swaps[name].load))
@@ -490,6 +503,7 @@ class Mirror(SinkPart):
         mover = RowMover(self.db, self.schemas)
         if transfer.starts_over:
             swapped = await transfer.swap_tables(replaces=True, whole=True)
+            await self._protect_added_values(transfer, names)
             moves = await transfer.plan_replacements(sorted({*names} - swapped), self._shards, first=False, keys=keys)
             for warning in await move_past_triggers(mover, moves):
                 self.schemas.context.warn(warning)

@@ -153,6 +153,15 @@ class RowTransfer:
         else:
             self._redefined.pop(name, None)
 
+    async def list_endangered_columns(self, name: str) -> list[str]:
+        """List the columns that somebody else has filled, if a replacement cannot update the table's rows in place."""
+        filled = await self._ownership.list_filled_columns(name) if name in self._staged else []
+        if not filled or await self._ownership.is_table_shared(name):
+            return []
+        has_one_key = (await self._schemas.read_write_rules(name)).unique_indexes <= 1
+        has_key = bool(self._schemas.list_unique_keys(await self._describe_existing_table(name)))
+        return [] if has_key and has_one_key and name not in self._redefined else filled
+
     async def rebuild_tables(self, shards: SqlCondition) -> None:
         """Give tables their new types in a database that cannot do so in a transaction. Call it before that begins.
 
