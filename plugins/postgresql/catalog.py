@@ -355,6 +355,9 @@ async def _explain_unseen_rows(
         # Only a table that the publication lists cannot be made unlogged. That rewrites it with a new table of large
         # values, whereas TRUNCATE and VACUUM FULL keep that table.
         return "it was rewritten, so it may have been unlogged for a while"
+    has_nested_types = any(column.type >= FIRST_USER_OID and not column.is_enum for column in table.columns)
+    if has_nested_types and len(table.type_parts) > known[5][0]:  # only the labels in plain columns are watched
+        return "an enum within another type has got a label, which may have had another name meanwhile"
     added = table.partitions[count:]
     attached = [part.oid for part in added if not part.is_born]
     was_emptied = any(part.oid != part.file for part in added)

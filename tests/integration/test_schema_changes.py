@@ -66,6 +66,8 @@ UNSEEN = {
     "postgresql": {
         "rewritten": "ALTER TABLE {t} ALTER n TYPE int USING n * 10",
         "volatile": "ALTER TABLE {t} ADD x int DEFAULT (random() * 1000)::int",
+        "nested": "CREATE TYPE f AS ENUM ('x'); ALTER TABLE {t} ADD f f[]; UPDATE {t} SET f = '{{x}}'; "
+        "ALTER TYPE f RENAME VALUE 'x' TO 'y'",
         "relabelled": "CREATE TYPE e AS ENUM ('x'); ALTER TABLE {t} ADD e e; UPDATE {t} SET e = 'x'; "
         "ALTER TYPE e RENAME VALUE 'x' TO 'y'",
         "readded": "ALTER TABLE {t} DROP d; ALTER TABLE {t} ADD d decimal(6, 2); UPDATE {t} SET d = 2 WHERE id = 2; "
