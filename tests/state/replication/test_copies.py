@@ -1,7 +1,6 @@
 """Which nodes have a copy of a slot, and when a node may stop: drained, new and dead nodes."""
 
 from itertools import pairwise
-
 from typing import Any
 
 import msgspec
