@@ -56,6 +56,13 @@ class Cluster:
         await self.wait_for_standby()
         statement = "SELECT pg_create_logical_replication_slot('oldest', 'pgoutput')"
         await self._log_snapshots_during(asyncio.to_thread(self.standby.run, statement))
+        # A new slot of the primary is as old as the standby's last feedback.
+        [oldest] = self.standby.fetch_rows("SELECT catalog_xmin::text AS xid FROM pg_replication_slots")
+        has_feedback = (
+            "SELECT 1 FROM pg_replication_slots WHERE slot_name = 's' AND catalog_xmin IS NOT NULL "
+            f"AND least(xmin::text::int8, catalog_xmin::text::int8) >= {oldest['xid']}"
+        )
+        await wait_until(lambda: asyncio.to_thread(self.primary.fetch_rows, has_feedback), "the feedback")
 
     async def sync_slots(self) -> None:
         await self.wait_for_standby()
@@ -123,7 +130,8 @@ async def test_tasks_continue_after_a_failover_unless_they_are_past_the_fork(
 ) -> None:
     with contextlib.ExitStack() as old_primary, contextlib.ExitStack() as servers:
         primary = ScratchDatabase(old_primary.enter_context(run_postgresql18("-c", "autovacuum=off")))
-        standby = servers.enter_context(run_postgresql18("-c", "hot_standby_feedback=on", primary=primary.server))
+        feedback = ("-c", "hot_standby_feedback=on", "-c", "wal_receiver_status_interval=1")
+        standby = servers.enter_context(run_postgresql18(*feedback, primary=primary.server))
         cluster = Cluster(primary, standby)
         async with start_replication(postgresql18_logical, tmp_path) as follower:
             follower.source = primary
@@ -131,7 +139,8 @@ async def test_tasks_continue_after_a_failover_unless_they_are_past_the_fork(
             await follower.change_source(SHOP)
             await cluster.hold_catalog()
             await check_standby_waits_for_primary(cluster)
-            await asyncio.gather(*(task.run_task(source={"url": cluster.url}) for task in (follower, ahead)))
+            for task in (follower, ahead):
+                await task.run_task(source={"url": cluster.url})
             loading = await begin_load(primary)
             await cluster.sync_slots()
             async with open_source(cluster.standby, [], publication="p") as source:

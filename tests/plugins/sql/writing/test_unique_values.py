@@ -67,15 +67,14 @@ def build_row(key: int, value: int) -> Record:
 @pytest.mark.parametrize("obstacle", ["reference", "check"])
 async def test_values_are_permuted(db: Warehouse, obstacle: str) -> None:
     """A reference forbids deleting the rows for a moment. The check leaves no spare value."""
-    if obstacle == "reference" and db.dialect == "duckdb":
-        pytest.skip("DuckDB cannot update an indexed column of a referenced row")
+    has_child = obstacle == "reference" and db.dialect != "duckdb"  # it cannot update indexed columns of a parent
     check = f"CHECK (place BETWEEN 0 AND {ROWS - 1})" if obstacle == "check" else "CHECK (email LIKE '%@%')"
     db.run(f"CREATE TABLE t ({COLUMNS}, place int NOT NULL, UNIQUE (place), UNIQUE (born), {check})")
     db.run(f"CREATE UNIQUE INDEX u ON t ({'email' if db.dialect == 'mariadb' else '(lower(email))'})")
     table = MirrorTable(db)
     await table.commit_changes([build_row(key, key) for key in range(ROWS)])
     db.run("UPDATE t SET memo = id")
-    if obstacle == "reference":
+    if has_child:
         db.run("CREATE TABLE child (parent int, FOREIGN KEY (parent) REFERENCES t (id) ON DELETE CASCADE)")
         db.run("INSERT INTO child SELECT id FROM t")
     changes = [build_row(*pair) for pair in enumerate(random.Random(obstacle).sample(range(ROWS), ROWS))]
@@ -84,7 +83,7 @@ async def test_values_are_permuted(db: Warehouse, obstacle: str) -> None:
         change[UNCHANGED] = ["body"]
     assert await table.commit_changes(changes) == []
     assert db.select_rows("count(*)", "WHERE memo = id") == {(ROWS,): 1}
-    if obstacle == "reference":
+    if has_child:
         assert len(db.run("SELECT * FROM child")) == ROWS
 
 
