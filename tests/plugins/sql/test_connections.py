@@ -11,6 +11,7 @@ import pytest
 
 from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import make_context
+from plugins.mysql.binlog_stream import BinlogStream
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink
@@ -57,6 +58,8 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     )  # shortens only the client's deadline
     for dialect in ("postgresql", "mysql"):
         monkeypatch.setattr(f"plugins.{dialect}.dialect.CLEANUP_TIMEOUT", DEADLINE)
+    start_stream = BinlogStream.__init__  # the wait for a heartbeat is another deadline of the client
+    monkeypatch.setattr(BinlogStream, "__init__", lambda self, db, parser, _: start_stream(self, db, parser, DEADLINE))
     limits = range(0, working.messages, working.messages // MAX_CONNECTIONS + 1)
     async with contextlib.AsyncExitStack() as relays:
         hosts = [await relays.enter_async_context(Relay(parse_database_url(base.url).port, n).listen()) for n in limits]
