@@ -21,6 +21,7 @@ from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.distribution import distribute_tests
 from tests.event_loops import patch_event_loops
+from tests.repetitions import IS_CAMPAIGN, is_campaign_case
 
 pytest_plugins = ["tests.servers"]
 
@@ -79,7 +80,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not IS_CAMPAIGN:
+        config.hook.pytest_deselected(items=[item for item in items if is_campaign_case(item)])
+        items[:] = [item for item in items if not is_campaign_case(item)]
     items[:] = distribute_tests(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
     for index, item in enumerate(items):
         item.stash[TEST_INDEX] = index

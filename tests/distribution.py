@@ -2,7 +2,8 @@
 
 Scenarios run real nodes and mostly wait for them. Simulations only compute, at a lower priority. In folder order, the
 cores would first be idle and then overloaded. So some workers begin with scenarios, the longest first, and the others
-with simulations. The many small tests come last, and `--dist worksteal` balances them.
+with the long tests that compute: the combinations, the tutorials and the simulations. The many small tests come last,
+and `--dist worksteal` balances them, so that no worker is left alone with a long test at the end.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,6 +14,7 @@ T = TypeVar("T")
 
 SCENARIO_PREFIX = "tests/scenarios/"
 SIMULATION_PREFIX = "tests/sim/test_simulation.py"
+COMPUTING_PREFIXES = ("tests/combinations/", "tests/docs/test_tutorials.py", SIMULATION_PREFIX)
 LONGEST_MODULES = (
     "test_versions",
     "test_pause",
@@ -33,10 +35,10 @@ def distribute_tests(tests: Sequence[T], workers: int, path_of: Callable[[T], st
     waiting = sorted(
         (t for t in tests if path_of(t).startswith(SCENARIO_PREFIX)), key=lambda t: _rank_by_duration(path_of(t))
     )
-    computing = [t for t in tests if path_of(t).startswith(SIMULATION_PREFIX)]
+    computing = [t for t in tests if path_of(t).startswith(COMPUTING_PREFIXES)]
     if workers < 3 or not waiting or not computing:
         return list(tests)
-    small = [t for t in tests if not path_of(t).startswith((SCENARIO_PREFIX, SIMULATION_PREFIX))]
+    small = [t for t in tests if not path_of(t).startswith((SCENARIO_PREFIX, *COMPUTING_PREFIXES))]
     with_worlds = workers * 2 // 5
     with_scenarios = workers - with_worlds
     shares = [waiting[i::with_scenarios] for i in range(with_scenarios)]

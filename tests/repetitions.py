@@ -1,11 +1,15 @@
-"""Chooses the seeds of generated scenarios.
+"""Chooses the seeds of generated scenarios, and which of their repetitions run.
 
 The suite runs a few fixed seeds, so that a commit passes or fails for good. `make chaos` sets CAMPAIGN=1: it repeats
-each scenario more often, and draws new seeds for those with real nodes.
+each scenario more often, and draws new seeds for those with real nodes. It also runs the cases that the
+marker `campaign` names, which repeat a long scenario of the suite with another server, mode or size.
 """
 
 import os
 import random
+from fnmatch import fnmatchcase
+
+import pytest
 
 IS_CAMPAIGN = os.environ.get("CAMPAIGN", "") not in ("", "0")
 
@@ -13,6 +17,15 @@ IS_CAMPAIGN = os.environ.get("CAMPAIGN", "") not in ("", "0")
 def list_seeds(suite: int, campaign: int) -> range:
     """Return the seeds of a repeated test. The arguments are their number in the suite, and in `make chaos`."""
     return range(1, 1 + (campaign if IS_CAMPAIGN else suite))
+
+
+def is_campaign_case(item: pytest.Item) -> bool:
+    """Whether the test has the marker `campaign`, without arguments or with a shell pattern for the id of this case."""
+    marker = item.get_closest_marker("campaign")
+    if marker is None:
+        return False
+    case = item.name.partition("[")[2].removesuffix("]")
+    return not marker.args or any(fnmatchcase(case, pattern) for pattern in marker.args)
 
 
 def choose_seed(turn: int = 0) -> int:

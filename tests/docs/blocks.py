@@ -11,11 +11,12 @@ DOCS = ROOT / "docs"
 PLUGIN = ROOT / "examples" / "plugin"
 DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
 ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
-JOBS = ("setup", "database-to-lake", "keep-up-to-date", "api-to-database", "files-to-database", "many-hosts")
+JOBS = [("database-to-lake", "api-to-database", "files-to-database"), ("keep-up-to-date", "many-hosts")]
+"""The guides that begin with setup.md, in groups that run side by side."""
 TUTORIALS = [
     *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
     ["docs/guides/filter-compute-mask.md"],
-    [f"docs/guides/{job}.md" for job in JOBS],
+    *([f"docs/guides/{job}.md" for job in ("setup", *jobs)] for jobs in JOBS),
 ]
 """Pages that a reader follows from top to bottom, in one terminal."""
 GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in TUTORIALS for name in names)]

@@ -260,6 +260,7 @@ async def test_each_kind_of_sink_counts_its_mirror(
 
 
 @pytest.mark.parametrize("on_delete", ["delete", "keep"])
+@pytest.mark.campaign("keep")
 async def test_a_key_may_pass_from_one_document_to_another(job: Job, mongodb: str, on_delete: str) -> None:
     with pymongo.MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
         orders = client[job.name].create_collection("orders", changeStreamPreAndPostImages={"enabled": True})

@@ -56,6 +56,7 @@ async def run_with_late_writer(copy: CopyRunner, chance: random.Random, store: C
 @pytest.mark.parametrize("server", ["sqlite", "postgresql", "mariadb"])
 @pytest.mark.parametrize("column", COLUMNS)
 @pytest.mark.parametrize("key", ["PRIMARY KEY", ""])
+@pytest.mark.campaign("*decimal*-postgresql", "*decimal*-mariadb", "*date-postgresql", "*date-mariadb")
 async def test_each_version_of_a_row_is_stored_once(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: str, column: str, key: str
 ) -> None:

@@ -29,7 +29,7 @@ from tests.scenarios.mesh import (
 
 __all__ = ["postgres"]
 
-ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "2"))
+ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "1"))
 STOP = float(os.environ.get("SCENARIO_STOP", "20"))
 TABLE_ROWS = 36_000
 TABLE = f"""CREATE TABLE events AS SELECT gen_random_uuid() AS id, jsonb_build_object('n', n / 7.0) AS doc,

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
 
 
 @pytest.mark.parametrize("names", ["abc", "a"])
+@pytest.mark.campaign("a")
 async def test_a_run_is_exact_after_all_nodes_are_killed_at_once(tmp_path: Path, names: str) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)

@@ -62,6 +62,7 @@ async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, lat
 
 
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_a_mesh_of_mixed_versions_survives_kills(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)

@@ -192,7 +192,7 @@ def test_tasks_of_a_vanished_region_are_kept_and_run_by_all(seed: int) -> None:
         assert sum(node.find_entry(task.slot, task.batch) is not None for node in planet.world.members) >= 3
 
 
-@pytest.mark.parametrize("seed", list_seeds(suite=2, campaign=6))
+@pytest.mark.parametrize("seed", list_seeds(suite=1, campaign=6))
 def test_invariants_hold_under_faults_in_three_regions(seed: int) -> None:
     """All that one region must bear: cuts of any shape, crashes, lost disks, wrong clocks."""
     world = World(seed, nodes=6, regions=REGIONS, slots=8, counted=False)

@@ -12,7 +12,7 @@ import pytest
 from tests.repetitions import list_seeds
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
 
-SEEDS = list_seeds(suite=10, campaign=30)
+SEEDS = list_seeds(suite=6, campaign=30)
 FAILED_ONCE = (89,)
 """89: another steward's outcomes arrive while a part of their batch is not durable yet."""
 ROOT = Path(__file__).parents[2]

@@ -403,6 +403,7 @@ async def crash_during(action: Any, at: int) -> bool:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.campaign("s3-replace", "s3-compact", "s3-one file")
 async def test_a_publish_may_die_at_any_change(tmp_path: Path, place: Place | None, scenario: str) -> None:
     for at in list_fault_points(place, scenario):
         task, how = await prepare_run(tmp_path / str(at), place, scenario)
@@ -432,6 +433,7 @@ async def test_an_erasure_may_die_at_any_change(tmp_path: Path, scenario: str) -
 
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.campaign("s3-append", "s3-compact", "s3-one file")
 async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: Place | None, scenario: str) -> None:
     """While it publishes one shard, another node publishes the whole run, and then two more runs."""
 

@@ -191,6 +191,14 @@ def list_rows(models: dict[str, list[Record]]) -> Counter[tuple[Any, ...]]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", ["append", "replace", "keyed replace", "upsert", "upsert delete"])
+@pytest.mark.campaign(
+    "duckdb-append-*",
+    "duckdb-replace-*",
+    "duckdb-upsert-*",
+    "firebird-replace-*",
+    "firebird-upsert-*",
+    "firebird-keyed*",
+)
 async def test_runs_change_only_the_rows_of_their_site(db: Warehouse, kind: str, seed: int) -> None:
     mode, rng, models = kind.removeprefix("keyed ").split()[0], random.Random(seed), dict[str, list[Record]]()
     options = {"on_delete": "delete"} if "delete" in kind else {}
@@ -219,6 +227,7 @@ async def test_runs_change_only_the_rows_of_their_site(db: Warehouse, kind: str,
     [*itertools.product(DIALECTS, ["delete", "soft_delete", "keyless"]), ("firebird", "delete")],
     indirect=["db"],
 )
+@pytest.mark.campaign("duckdb-soft_delete-*", "duckdb-keyless-*")
 async def test_a_mirror_changes_only_the_rows_of_its_site(db: Warehouse, kind: str, seed: int) -> None:
     rng, models, on_delete = random.Random(seed), dict[str, list[Record]](), kind.replace("keyless", "delete")
     sites = create_sites(db, "upsert", () if kind == "keyless" else ("id",), changes=True, on_delete=on_delete)
@@ -297,6 +306,7 @@ async def test_an_error_quotes_no_row_of_another_site(db: Warehouse) -> None:
 
 
 @pytest.mark.parametrize("mode", ["replace", "upsert"])
+@pytest.mark.campaign("duckdb-replace")
 async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mode: str) -> None:
     sites = [Site(db, name, mode, ("id",) * (mode == "upsert")) for name in ("007", "7", "2026-01-01")]
     for site in (*sites, sites[1]):
