@@ -664,6 +664,23 @@ class Mysql(ServerDatabase):
         is_generated = names == [GENERATED_KEY] and self._settings.target and not self._mariadb
         return [] if is_generated and await self.fetch_rows(_GENERATES_KEYS) else names
 
+    async def show_create(self, kind: str, name: str) -> dict[str, Any]:
+        """Return the row of SHOW CREATE, by the names of its columns. It is written as without any `sql_mode`."""
+        await self.execute("SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1")
+        try:
+            async with self.guard_call():
+                cursor = self.connection.cursor()
+                await cursor.execute(f"SHOW CREATE {kind} {self.quote_name(name)}")
+                return dict(zip((column[0] for column in cursor.description), await cursor.fetchone(), strict=True))
+        finally:
+            if self.is_reusable:
+                await self.execute("SET sql_mode = @collect_mode")
+
+    async def list_sequences(self) -> list[str]:
+        """List the sequences of the database. Only MariaDB has any."""
+        statement = _TABLES.format(columns="table_name") + " AND table_type = 'SEQUENCE' ORDER BY 1"
+        return [name for (name,) in await self.fetch_rows(statement, None)]
+
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         try:
             [[_, definition, *_]] = await self.fetch_rows(f"SHOW CREATE TABLE {self.quote_table(schema, name)}")

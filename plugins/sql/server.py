@@ -56,6 +56,11 @@ class ServerDatabase(Database):
         self._pool: ConnectionPool | None = None
         self._borrowed: PooledConnection | None = None
 
+    @property
+    def settings(self) -> ConnectionSettings:
+        """How it connects, for another program that must reach the same server."""
+        return self._settings
+
     async def use_pool(self, pool: ConnectionPool) -> Self:
         """Borrow connections instead of opening one. A sink gives its connection back after each transaction."""
         self._pool = pool

@@ -1,0 +1,18 @@
+"""The structure of a migration: all that an application needs in its new database besides the rows.
+
+    plan             the findings, statements and expected objects of one migration, as data
+    planning         chooses the route, and makes the plan
+    building         runs the statements of one phase, also again after a crash
+    sequences        lets the sink's sequences continue those of the source
+    checking         reads the sink's catalogue, and reports what is missing or not in force
+
+    inventory        selects the source's tables, and finds those that cannot be read or followed
+    catalog          lists the constraints, indexes and triggers of a database
+    row_checks       searches the source's rows for values that the sink cannot take
+    rehearsal        tries the statements in PostgreSQL, and rolls them back
+
+    prepared         the route for a sink that has the application's tables
+    same_postgresql  the route from PostgreSQL to PostgreSQL; `pg_dump` runs that program
+
+May import `plugins.sql`, `plugins.sql.reading`, the dialects, and the modules directly below `plugins`.
+"""

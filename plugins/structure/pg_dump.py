@@ -1,0 +1,149 @@
+"""Runs pg_dump, and splits its output into one entry for each object."""
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import ssl
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from collect_node.plugin import Permanent
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.url import ConnectionSettings
+
+_FOLDERS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin", "opt/homebrew/opt/*/bin", "usr/local/opt/*/bin")
+"""Where packages put the programs of each version, outside of PATH."""
+_OPTIONS = (
+    *("--no-owner", "--no-privileges", "--no-tablespaces", "--no-publications", "--no-subscriptions", "--no-blobs"),
+    *("--no-password", "--encoding=UTF8", "--lock-wait-timeout=60s"),
+    *("--exclude-schema=_collect*", "--exclude-table=*._collect*"),
+)
+_SSL_MODES = {"off": "disable", "auto": "prefer", "on": "require", "verify": "verify-full"}
+_HEADER = re.compile(r"^--\n-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: .*\n--\n", re.MULTILINE)
+_END = "--\n-- PostgreSQL database dump complete"
+_NEXT_SETTINGS = re.compile(r"(\s*^SET default_\w+ = .*;)*\s*\Z", re.MULTILINE)
+_ACCESS_METHOD = re.compile(r"^SET default_table_access_method = (.*);", re.MULTILINE)
+
+
+class DumpEntry(NamedTuple):
+    """An object. `type` and `name` are pg_dump's, such as "FK CONSTRAINT" and "sales sales_shop_fkey"."""
+
+    name: str
+    type: str
+    schema: str
+    sql: str
+
+
+async def dump_sections(
+    source: Postgresql, excluded: Sequence[str], unreadable: Sequence[str]
+) -> tuple[list[DumpEntry], list[DumpEntry]]:
+    """Return the entries that belong before and after the rows.
+
+    `excluded`: quoted names of tables. `unreadable`: those of the sequences whose values the user may not read.
+    Raises Permanent (code "pg_dump") if the program is missing, is too old, or fails.
+    """
+    [[version, conforms]] = await source.fetch_rows(
+        "SELECT current_setting('server_version_num')::int / 10000, "
+        "current_setting('standard_conforming_strings')::bool"
+    )
+    command = [await find_pg_dump(version), *_OPTIONS, *(f"--exclude-table={name}" for name in excluded)]
+    command += [f"--exclude-table-data={name}" for name in unreadable]
+    with tempfile.TemporaryDirectory() as folder:
+        environment = _build_environment(source.settings, Path(folder))
+        if not conforms:
+            environment["PGOPTIONS"] = "-c standard_conforming_strings=on"
+        before = await _run_program([*command, "--section=pre-data"], environment)
+        after = await _run_program([*command, "--section=post-data"], environment)
+    return [*split_dump(before)], [*split_dump(after)]
+
+
+async def find_pg_dump(version: int) -> str:
+    """Return the path of a pg_dump that can read a server of this major version. Raises Permanent."""
+    newest = 0
+    for program in _list_programs():
+        with contextlib.suppress(Permanent):
+            match = re.search(r"\) (\d+)", await _run_program([program, "--version"], dict(os.environ)))
+            newest = max(newest, int(match[1]) if match else 0)
+            if newest >= version:
+                return program
+    problem = f"pg_dump {newest} is too old for PostgreSQL {version}" if newest else "the program pg_dump is missing"
+    packages = f"postgresql-client-{version} (Debian, Ubuntu), postgresql{version} (Red Hat) or libpq (Homebrew)"
+    raise Permanent(f"{problem}; install the package {packages}, and put it on PATH", code="pg_dump")
+
+
+def _list_programs() -> list[str]:
+    on_path = (shutil.which("pg_dump", path=folder) for folder in os.get_exec_path())
+    packaged = (str(path) for folder in _FOLDERS for path in sorted(Path("/").glob(f"{folder}/pg_dump")))
+    return [*dict.fromkeys(filter(None, (*on_path, *packaged)))]
+
+
+def split_dump(text: str) -> Iterator[DumpEntry]:
+    """Split the plain output of pg_dump. The settings at its beginning are left out."""
+    head, *parts = _HEADER.split(text.rpartition(_END)[0])
+    method = "heap"
+    for name, kind, schema, body in zip(parts[::4], parts[1::4], parts[2::4], parts[3::4], strict=True):
+        method = [method, *_ACCESS_METHOD.findall(head)][-1]
+        settings = _NEXT_SETTINGS.search(body)
+        assert settings is not None
+        head = settings[0]
+        sql = body[: settings.start()].strip().removesuffix(";")
+        if method != "heap" and kind in ("TABLE", "MATERIALIZED VIEW"):
+            sql = f"SET LOCAL default_table_access_method = {method};\n{sql};\nRESET default_table_access_method"
+        if any(line and not line.startswith("--") for line in sql.splitlines()):
+            yield DumpEntry(name, kind, "" if schema == "-" else schema, sql)
+
+
+def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, str]:
+    """Let libpq connect as we do. The password stays off the command line, where other users could read it."""
+    if settings.route.tunnel:
+        remedy = "forward a local port with `ssh -L`, and name that port in the URL"
+        raise Permanent(f"pg_dump cannot use the connection's SSH tunnel; {remedy}", code="pg_dump")
+    url = settings.url
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
+    environment |= {
+        "PGHOST": url.socket or url.host,
+        "PGHOSTADDR": "" if settings.address == url.host else settings.address,
+        "PGPORT": str(url.port),
+        "PGUSER": url.user,
+        "PGPASSWORD": settings.password,
+        "PGDATABASE": url.database,
+        "PGSSLMODE": _SSL_MODES[settings.tls],
+        "PGCONNECT_TIMEOUT": str(url.connect_timeout or 30),
+    }
+    files = settings.route.tls
+    if settings.tls == "verify":
+        environment["PGSSLROOTCERT"] = ssl.get_default_verify_paths().cafile or "system"
+        if files and files.ca and url.is_chain_enough:
+            environment["PGSSLMODE"] = "verify-ca"
+    if files:
+        for variable, text in (("PGSSLROOTCERT", files.ca), ("PGSSLCERT", files.cert), ("PGSSLKEY", files.key)):
+            if text:
+                path = folder / variable
+                path.touch(mode=0o600)
+                path.write_text(text, encoding="utf-8")
+                environment[variable] = str(path)
+    return {name: value for name, value in environment.items() if value}
+
+
+async def _run_program(command: Sequence[str], environment: dict[str, str]) -> str:
+    pipe = asyncio.subprocess.PIPE
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command, env=environment, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+        )
+    except OSError as error:
+        raise Permanent(f"cannot run {command[0]}: {error.strerror}", code="pg_dump") from None
+    try:
+        output, errors = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if process.returncode:
+        reason = errors.decode(errors="replace").strip().partition("\n")[0].removeprefix("pg_dump: error: ")
+        raise Permanent(f"pg_dump has failed: {reason}", code="pg_dump")
+    return output.decode()

@@ -1,0 +1,82 @@
+"""Chooses where the structure of a migration comes from, and makes the plan."""
+
+from collections.abc import Collection, Sequence
+
+from collect_node.plugin import Permanent
+from plugins.mysql.dialect import Mysql
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.database import Database
+from plugins.sqlite.dialect import Sqlite
+from plugins.structure.inventory import Inventory, is_own_table, take_inventory
+from plugins.structure.plan import Finding, StructurePlan
+from plugins.structure.prepared import match_names, plan_prepared
+from plugins.structure.same_postgresql import plan_same_postgresql
+from plugins.table_names import ALL_SCHEMAS
+
+_ORDER = ("obstacle", "loss", "note")
+
+
+async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[str] = ()) -> StructurePlan:
+    """Find all that will not arrive, and write the statements for the rest. Neither database is changed.
+
+    Args:
+        source: A connection of its own, outside of a transaction.
+        sink: The same, and it may write.
+        exclude: Names or patterns of the source's tables to leave out.
+
+    Raises:
+        Permanent: The pair of systems is not supported, or an entry of `exclude` matches no table.
+
+    """
+    is_to_postgresql = isinstance(sink, Postgresql) and isinstance(source, Postgresql | Mysql | Sqlite)
+    if not (is_to_postgresql or (isinstance(source, Mysql) and isinstance(sink, Mysql))):
+        raise Permanent(
+            f"cannot migrate from {source.name} to {sink.name}, only from PostgreSQL, MySQL, MariaDB and SQLite to "
+            "PostgreSQL, and from MySQL to MySQL; `collect copy` copies the rows between any two",
+            code="options",
+        )
+    inventory = await take_inventory(source, exclude)
+    sink_tables = await _list_sink_tables(sink)
+    partners = await _find_partners(source, sink, [*inventory.tables, *inventory.left_out], sink_tables)
+    if partners.keys() & inventory.tables:
+        plan = await plan_prepared(source, sink, inventory, partners, sink_tables)
+    else:
+        plan = await _plan_new_tables(source, sink, inventory)
+        if sink_tables:
+            message = f"the sink has other tables, such as {sink_tables[0]}; they stay as they are"
+            plan.findings.append(Finding("note", "other-tables", "", message))
+    plan.findings = sorted([*inventory.findings, *plan.findings], key=lambda finding: _ORDER.index(finding.severity))
+    return plan
+
+
+async def _plan_new_tables(source: Database, sink: Database, inventory: Inventory) -> StructurePlan:
+    if isinstance(source, Postgresql):
+        return await plan_same_postgresql(source, sink, inventory)
+    raise Permanent("the sink has none of the source's tables; let the application create them first", code="options")
+
+
+async def _list_sink_tables(sink: Database) -> list[str]:
+    if isinstance(sink, Postgresql):
+        tables = (await sink.survey_tables(with_extensions=False)).tables
+    else:
+        tables = dict(await sink.list_tables(None))
+    return [name for name in tables if not is_own_table(name)]
+
+
+async def _find_partners(
+    source: Database, sink: Database, names: Collection[str], sink_tables: Collection[str]
+) -> dict[str, str]:
+    """A source without schemas has its partners in the current schema, or else in the only schema that has all."""
+    if source.default_schema or not sink.default_schema:
+        return match_names(names, sink_tables)
+    schemas = dict[str | None, dict[str, str]]()
+    for name in sink_tables:
+        schema, table = sink.locate_table(ALL_SCHEMAS, name)
+        schemas.setdefault(schema, {})[table] = name
+    matches = {
+        schema: {name: tables[table] for name, table in match_names(names, tables).items()}
+        for schema, tables in schemas.items()
+    }
+    [[current]] = await sink.fetch_rows("SELECT current_schema()::text")
+    complete = [pairs for pairs in matches.values() if len(pairs) == len(names)]
+    return matches.get(current) or (complete[0] if len(complete) == 1 else {})

@@ -1,0 +1,195 @@
+"""The route for a sink that has the application's tables. They stay as they are, so the plan has no statements."""
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from plugins.mysql.dialect import Mysql
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.database import PLACEHOLDER, Database, TableSchema
+from plugins.structure.catalog import read_catalog
+from plugins.structure.inventory import Inventory, choose_schema, quote_table
+from plugins.structure.plan import LEAVE_OUT, Finding, SequencePair, StructurePlan, TablePair
+from plugins.structure.row_checks import Reference, check_values, find_orphans
+from plugins.structure.same_postgresql import SEQUENCES, report_unreadable_sequence
+from plugins.structure.sequences import read_table_counters
+
+
+def match_names(names: Collection[str], others: Collection[str]) -> dict[str, str]:
+    """Pair equal names, and then those that differ only in case, unless either side has two such names."""
+    pairs = {name: name for name in names if name in others}
+    sides = defaultdict[str, tuple[list[str], list[str]]](lambda: ([], []))
+    for side, listed in enumerate((names, others)):
+        for name in listed:
+            if name not in pairs:
+                sides[name.lower()][side].append(name)
+    pairs |= {left[0]: right[0] for left, right in sides.values() if len(left) == len(right) == 1}
+    return {name: pairs[name] for name in names if name in pairs}
+
+
+async def plan_prepared(
+    source: Database, sink: Database, inventory: Inventory, partners: Mapping[str, str], sink_tables: Collection[str]
+) -> StructurePlan:
+    """Plan to load rows only. `partners`: each table of the source that has one among `sink_tables` -> that table."""
+    plan = StructurePlan(route="prepared", expected=await read_catalog(sink))
+    described = await sink.describe_tables(choose_schema(sink), [*partners.values()])
+    for name in inventory.tables:
+        if name in partners:
+            await _pair_table(source, sink, inventory, plan, (name, partners[name]), described[partners[name]])
+        else:
+            remedy = f"create the table in the sink, or {LEAVE_OUT}"
+            plan.findings.append(Finding("loss", "table", name, "the sink has no such table for its rows", remedy))
+    loaded = {pair.sink for pair in plan.tables}
+    for name in sink_tables:
+        if name not in partners.values():
+            message = "the source has no such table, so the sink's table keeps the rows that it has"
+            plan.findings.append(Finding("note", "sink-table", name, message))
+    if isinstance(sink, Postgresql):
+        await _check_foreign_keys(source, sink, inventory, plan)
+        for (name,) in await sink.fetch_rows(_FOREIGN_OWNED, [quote_table(sink, name) for name in sorted(loaded)]):
+            message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
+            remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"
+            plan.findings.append(Finding("obstacle", "owner", name, message, remedy))
+    await _pair_sequences(source, sink, plan)
+    plan.findings += await _find_other_objects(source, sink)
+    return plan
+
+
+async def _pair_table(
+    source: Database,
+    sink: Database,
+    inventory: Inventory,
+    plan: StructurePlan,
+    names: tuple[str, str],
+    partner: TableSchema,
+) -> None:
+    name, sink_name = names
+    own = inventory.tables[name].columns
+    pair = inventory.pair_table(name, sink_name, match_names(own, partner.columns))
+    plan.tables.append(pair)
+    for column in pair.skipped_columns:
+        message = "the sink has no such column for its values"
+        plan.findings.append(Finding("loss", "column", f"{name}.{column}", message, "add the column to the sink"))
+    if extra := [column for column in partner.columns if column not in pair.columns.values()]:
+        rules = await sink.read_write_rules(choose_schema(sink), sink_name)
+        required = rules.not_null - rules.defaulted - rules.generated
+        has_rows = await source.fetch_rows(f"SELECT 1 FROM {quote_table(source, name)} LIMIT 1")  # noqa: S608 -- quoted
+        for column in extra:
+            finding = Finding("note", "sink-column", f"{sink_name}.{column}", "the source has no such column")
+            if column in required and has_rows:
+                message = f"{finding.message}, and it needs a value"
+                remedy = f"give it a default, or {LEAVE_OUT}"
+                plan.findings.append(replace(finding, severity="obstacle", message=message, remedy=remedy))
+            else:
+                plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
+    targets = [(own[column], partner.columns[other].field) for column, other in pair.columns.items()]
+    plan.findings += await check_values(source, sink, name, targets)
+
+
+async def _check_foreign_keys(source: Database, sink: Database, inventory: Inventory, plan: StructurePlan) -> None:
+    """Try the sink's foreign keys on the source's rows."""
+    pairs = {pair.sink: pair for pair in plan.tables}
+    for name, *places, columns, referenced in await sink.fetch_rows(_FOREIGN_KEYS):
+        child = sink.qualify_table(*places[:2])
+        parent = sink.qualify_table(*places[2:])
+        if not (own := _name_in_source(pairs.get(child), columns)):
+            continue
+        if other := _name_in_source(pairs.get(parent), referenced):
+            key = Reference(pairs[child].source, own, pairs[parent].source, other)
+        elif parent in pairs or await sink.fetch_rows(f"SELECT 1 FROM {quote_table(sink, parent)} LIMIT 1"):  # noqa: S608
+            continue  # only the validation can tell
+        else:
+            key = Reference(pairs[child].source, own, "", ())
+        with contextlib.suppress(Permanent):  # the source cannot compare the types of the columns
+            if orphans := await find_orphans(source, inventory, f"{child}.{name}", key):
+                plan.findings += orphans
+                plan.expected = [
+                    replace(entry, is_in_force=False)
+                    if (entry.kind, entry.table, entry.name) == ("foreign-key", child, name)
+                    else entry
+                    for entry in plan.expected
+                ]
+
+
+def _name_in_source(pair: TablePair | None, columns: Collection[str]) -> list[str]:
+    """Return the source's names for columns of the sink; none unless it has them all."""
+    names = {other: name for name, other in pair.columns.items()} if pair else {}
+    return [names[column] for column in columns] if names.keys() >= {*columns} else []
+
+
+async def _pair_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:
+    counted = await read_table_counters(sink) if isinstance(sink, Mysql) else {}
+    for pair in plan.tables:
+        if pair.sink in counted:
+            plan.sequences.append(SequencePair(source_table=pair.source, sink_table=pair.sink))
+        if sequences := await sink.read_sequences(choose_schema(sink), pair.sink):
+            own = await source.read_sequences(choose_schema(source), pair.source)
+            origins = {pair.columns.get(sequence.column): sequence.name for sequence in own}
+            for column, name in sequences:
+                has_counter = column not in origins and not isinstance(source, Postgresql)
+                plan.sequences.append(
+                    SequencePair(
+                        source_sequence=origins.get(column, ""),
+                        source_table=pair.source if has_counter else "",
+                        sink_sequence=name,
+                        sink_table=pair.sink,
+                        sink_column=column,
+                    )
+                )
+    await _pair_named_sequences(source, sink, plan)
+
+
+async def _pair_named_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:
+    """Pair the sequences by name too, since an application may use one without a column."""
+    own = await _list_sequences(source)
+    others = await _list_sequences(sink)
+    partners = match_names(own, others)
+    of_columns = {pair.source_sequence.replace('"', "").replace("`", "") for pair in plan.sequences}
+    for name, (quoted, is_readable) in own.items():
+        is_used = any(used == name or used.endswith(f".{name}") for used in of_columns)
+        if not is_readable and (is_used or name in partners):
+            plan.findings.append(report_unreadable_sequence(name, quoted))
+        elif name in partners:
+            plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=others[partners[name]][0]))
+        elif not is_used:
+            plan.findings.append(Finding("note", "sequence", name, "the sink has no such sequence"))
+
+
+async def _list_sequences(db: Database) -> dict[str, tuple[str, bool]]:
+    """Return the quoted name of each sequence, and whether the user may read it."""
+    if isinstance(db, Postgresql):
+        rows = await db.fetch_rows(SEQUENCES)
+        return {db.qualify_table(*row[:2]): (db.quote_name(*row[:2]), row[2]) for row in rows}
+    return {name: (db.quote_name(name), True) for name in await db.list_sequences()} if isinstance(db, Mysql) else {}
+
+
+async def _find_other_objects(source: Database, sink: Database) -> list[Finding]:
+    own, others = [
+        {
+            (item.kind, item.table.lower())
+            for item in (await db.read_definitions(choose_schema(db), None)).objects
+            if item.kind in ("view", "function", "trigger")
+        }
+        for db in (source, sink)
+    ]
+    names = [f"triggers on {name}" if kind == "trigger" else f"{kind} {name}" for kind, name in sorted(own - others)]
+    message = f"the sink keeps its own structure, which lacks these objects of the source: {', '.join(names)}"
+    return [Finding("note", "source-objects", "", message, "create them if the application needs them")] * bool(names)
+
+
+_FOREIGN_OWNED = f"""
+SELECT oid::regclass::text FROM pg_class
+WHERE oid = ANY({PLACEHOLDER}::text[]::regclass[]) AND NOT pg_has_role(relowner, 'USAGE')
+  AND relhastriggers"""  # noqa: S608 -- a constant
+_KEY_COLUMNS = """ARRAY(
+  SELECT attname::text FROM unnest({1}) WITH ORDINALITY AS part(number, place)
+  JOIN pg_attribute ON attrelid = {0} AND attnum = number ORDER BY place)"""
+_FOREIGN_KEYS = f"""
+SELECT conname::text, cn.nspname::text, c.relname::text, pn.nspname::text, p.relname::text,
+       {_KEY_COLUMNS.format("conrelid", "conkey")}, {_KEY_COLUMNS.format("confrelid", "confkey")}
+FROM pg_constraint JOIN pg_class AS c ON c.oid = conrelid JOIN pg_namespace AS cn ON cn.oid = c.relnamespace
+JOIN pg_class AS p ON p.oid = confrelid JOIN pg_namespace AS pn ON pn.oid = p.relnamespace
+WHERE contype = 'f' AND conparentid = 0 AND convalidated ORDER BY 2, 3, 1"""  # noqa: S608 -- a constant

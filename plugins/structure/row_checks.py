@@ -1,0 +1,130 @@
+"""Searches the rows of the source for values that the sink cannot take. Each table is read once, by its server."""
+# ruff: noqa: S608 -- identifiers are quoted
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from collect_node.plugin import Field
+from plugins.mysql.dialect import Mysql
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.database import TIME_KINDS, Column, Database
+from plugins.structure.inventory import Inventory, quote_table
+from plugins.structure.plan import LEAVE_OUT, Finding, Severity
+
+TESTS_PER_STATEMENT = 500
+
+
+class _Test(NamedTuple):
+    """A `condition` that selects bad values of a `column`. `problem` follows the number of rows in the message."""
+
+    column: str
+    condition: str
+    severity: Severity
+    kind: str
+    problem: str
+    remedy: str = f"correct the rows in the source, or {LEAVE_OUT}"
+
+
+class Reference(NamedTuple):
+    """A foreign key, in the names of the source. Without a `parent`, no row has one."""
+
+    child: str
+    columns: Sequence[str]
+    parent: str
+    referenced: Sequence[str]
+
+
+async def check_values(
+    source: Database, sink: Database, table: str, targets: Sequence[tuple[Column, Field]]
+) -> list[Finding]:
+    """Report the columns with values that do not fit. `targets`: each column of the source, with that of the sink."""
+    tests = [test for column, target in targets for test in _list_general_tests(source, column, target)]
+    if isinstance(sink, Postgresql) and not isinstance(source, Postgresql):
+        tests += [test for column, target in targets for test in _list_postgresql_tests(source, column, target)]
+    findings = []
+    for start in range(0, len(tests), TESTS_PER_STATEMENT):
+        chosen = tests[start : start + TESTS_PER_STATEMENT]
+        counts = ", ".join(f"count(CASE WHEN {test.condition} THEN 1 END)" for test in chosen)
+        where = " ".join(f"WHEN {test.condition} THEN 1" for test in chosen)
+        statement = f"SELECT {counts} FROM {quote_table(source, table)} WHERE CASE {where} END = 1"
+        async with source.transaction(read_only=True):
+            [row] = await source.fetch_rows(statement)
+        findings += [
+            Finding(test.severity, test.kind, f"{table}.{test.column}", _count_rows(count, test.problem), test.remedy)
+            for test, count in zip(chosen, row, strict=True)
+            if count
+        ]
+    return findings
+
+
+def _count_rows(count: int, problem: str) -> str:
+    return f"1 row has {problem}" if count == 1 else f"{count:,} rows have {problem}"
+
+
+def _list_general_tests(source: Database, column: Column, target: Field) -> Iterator[_Test]:
+    if column.nullable and not target.nullable:
+        condition = f"{column.quoted} {source.null_test}"
+        yield _Test(column.name, condition, "obstacle", "null", "NULL, which the sink's column refuses")
+    limit = target.type.length
+    if limit and column.value_type.kind == target.type.kind == "text" and (column.value_type.length or 2**32) > limit:
+        text = f"{column.quoted}::text" if isinstance(source, Postgresql) else column.quoted
+        condition = f"{'char_length' if isinstance(source, Mysql) else 'length'}({text}) > {limit}"
+        yield _Test(column.name, condition, "obstacle", "too-long", f"more than the sink's {limit} characters")
+
+
+def _list_postgresql_tests(source: Database, column: Column, target: Field) -> Iterator[_Test]:
+    name = column.quoted
+    kind = target.type.kind
+    is_mysql = isinstance(source, Mysql)
+    text = f"CAST(CONVERT({name} USING utf8mb4) AS BINARY)" if is_mysql else name
+    if kind == "text" and (column.value_type.kind == "text" or column.inferred):
+        condition = f"instr({text}, x'00')" if is_mysql else f"typeof({name}) = 'text' AND instr({name}, char(0))"
+        yield _Test(column.name, condition, "obstacle", "nul", "the character NUL, which PostgreSQL's text cannot hold")
+    if (
+        target.native
+        and target.native[1] == "jsonb"
+        and (column.value_type.kind in ("text", "json") or column.inferred)
+    ):
+        escape = "concat(char(92), 'u0000')" if is_mysql else "char(92) || 'u0000'"
+        condition = f"instr(replace({text}, char(92, 92), ''), {escape})"
+        yield _Test(column.name, condition, "obstacle", "nul", "\\u0000 in JSON, which PostgreSQL's jsonb cannot hold")
+    if is_mysql and kind in TIME_KINDS and column.value_type.kind in TIME_KINDS:
+        condition = f"month({name}) = 0 OR dayofmonth({name}) = 0"
+        problem = "a zero date, which PostgreSQL cannot hold"
+        if target.nullable:
+            remedy = "correct the rows in the source, or accept that they get NULL"
+            yield _Test(column.name, condition, "loss", "zero-date", problem, remedy)
+        else:
+            remedy = "correct the rows in the source, or let the sink's column allow NULL"
+            yield _Test(column.name, condition, "obstacle", "zero-date", problem, remedy)
+        if column.value_type.kind != "timestamp":
+            day = f"dayofmonth({name})"
+            condition = (
+                f"{day} > 28 AND {day} > dayofmonth(last_day({name})) OR year({name}) = 0 AND month({name}) * {day}"
+            )
+            yield _Test(column.name, condition, "obstacle", "invalid-date", "a date that does not exist")
+
+
+async def find_orphans(source: Database, inventory: Inventory, subject: str, key: Reference) -> list[Finding]:
+    """Report a foreign key that rows of the source break. Text is compared exactly, as PostgreSQL will compare it."""
+    columns: Mapping[str, Column] = inventory.tables[key.child].columns
+    conditions = [f"NOT (child.{columns[name].quoted} {source.null_test})" for name in key.columns]
+    if key.parent:
+        matches = []
+        for name, referenced in zip(key.columns, key.referenced, strict=True):
+            sides = (f"parent.{source.quote_name(referenced)}", f"child.{columns[name].quoted}")
+            matches.append(" = ".join(sides))
+            if columns[name].value_type.kind == "text" and not isinstance(source, Postgresql):
+                exact = source.exact_text if isinstance(source, Mysql) else "{} COLLATE BINARY"
+                matches.append(" = ".join(map(exact.format, sides)))
+        parents = f"SELECT 1 FROM {quote_table(source, key.parent)} AS parent WHERE {' AND '.join(matches)}"
+        conditions.append(f"NOT EXISTS ({parents})")
+    statement = f"SELECT count(*) FROM {quote_table(source, key.child)} AS child WHERE {' AND '.join(conditions)}"
+    async with source.transaction(read_only=True):
+        [[count]] = await source.fetch_rows(statement)
+    if not count:
+        return []
+    parent = key.parent or "a table that stays empty"
+    message = _count_rows(count, f"a value in {', '.join(key.columns)} without an exactly equal one in {parent}")
+    remedy = "correct or delete the rows in the source, or accept that the foreign key only checks new rows"
+    return [Finding("loss", "orphans", subject, message, remedy)]

@@ -1,0 +1,177 @@
+"""The route from PostgreSQL to an empty PostgreSQL. pg_dump writes the statements, and we only put them in phases."""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.database import PLACEHOLDER, Database, Row
+from plugins.structure.catalog import read_catalog
+from plugins.structure.inventory import Inventory, quote_table
+from plugins.structure.pg_dump import DumpEntry, dump_sections
+from plugins.structure.plan import DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.rehearsal import rehearse_plan, withdraw_statements
+
+_NAME = r'(?:"(?:[^"]|"")+"|[^\s".(]+)'
+_OWNER = re.compile(
+    rf'(?:ALTER (?:FOREIGN )?TABLE|(?:CREATE|REFRESH) (?:"(?:[^"]|"")+"|[^"])*?\b(?:ON|TO|VIEW)) (?:ONLY )?'
+    rf"({_NAME})\.({_NAME})"
+)
+"""Finds the table in a statement that creates one of its parts."""
+_CONSTRAINT = re.compile(rf"ALTER TABLE (ONLY )?{_NAME}\.{_NAME}\s+ADD CONSTRAINT ({_NAME}) (PRIMARY KEY)?")
+_PARTS = {"CONSTRAINT", "CHECK CONSTRAINT", "FK CONSTRAINT", "INDEX", "TRIGGER", "RULE", "POLICY", "DEFAULT"}
+_KINDS = {
+    "FK CONSTRAINT": "foreign-key",
+    "CHECK CONSTRAINT": "constraint",
+    "MATERIALIZED VIEW DATA": "materialized-view",
+}
+"""The types of pg_dump whose kind is not just their name in lower case."""
+_LATE_PHASES: dict[str, Phase] = {
+    **dict.fromkeys(("INDEX", "CONSTRAINT"), "indexes"),
+    **dict.fromkeys(("MATERIALIZED VIEW DATA", "ROW SECURITY", "EVENT TRIGGER", "COMMENT"), "finish"),
+}
+"""The other entries that follow the rows belong to the cut-over."""
+
+
+async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: Inventory) -> StructurePlan:
+    """Plan the structure of all schemas."""
+    plan = StructurePlan(route="same engine", tables=[inventory.pair_table(name, name) for name in inventory.tables])
+    unwanted = [
+        *inventory.left_out,
+        *(finding.subject for finding in inventory.findings if finding.kind == "unreadable"),
+    ]
+    rows = await source.fetch_rows(_WITH_PARTS, *_split_names(source, unwanted))
+    excluded = {source.qualify_table(schema, table) for schema, table in rows}
+    sequences = await source.fetch_rows(SEQUENCES)
+    unreadable = [source.quote_name(schema, name) for schema, name, is_readable, _ in sequences if not is_readable]
+    try:
+        before, after = await dump_sections(source, [quote_table(source, name) for name in excluded], unreadable)
+    except Permanent as error:
+        problem, _, remedy = str(error).partition("; ")
+        remedy = ", or ".join(filter(None, (remedy, "create the application's tables in the sink yourself")))
+        plan.findings.append(Finding("obstacle", "pg-dump", "", problem, remedy))
+        return plan
+    for entry in before:
+        if entry.type == "USER MAPPING":  # it may hold a password
+            message = "a user mapping is not copied"
+            plan.findings.append(Finding("loss", "user-mapping", entry.name, message, "create it in the sink"))
+        else:
+            plan.statements.append(_build_statement(source, entry, "tables"))
+    plan.statements += _arrange_late_entries(source, after)
+    catalog = await read_catalog(source)
+    plan.expected = [replace(entry, definition="") for entry in catalog if entry.table not in excluded]
+    withdraw_statements(plan, await rehearse_plan(sink, plan))
+    _pair_sequences(source, sequences, plan)
+    plan.findings += await _find_omissions(source, sink)
+    return plan
+
+
+def _split_names(db: Database, names: Sequence[str]) -> tuple[list[str | None], list[str]]:
+    """Return the schemas and the plain names of qualified tables."""
+    located = [db.locate_table("*", name) for name in names]
+    return [schema for schema, _ in located], [table for _, table in located]
+
+
+def _build_statement(db: Database, entry: DumpEntry, phase: Phase) -> DdlStatement:
+    kind = _KINDS.get(entry.type) or entry.type.lower().replace(" ", "-")
+    if entry.type in _PARTS and (match := _OWNER.match(entry.sql)):
+        schema, table = (name[1:-1].replace('""', '"') if name[0] == '"' else name for name in match.groups())
+        owner = db.qualify_table(schema, table)
+        return DdlStatement(phase, kind, f"{owner}.{entry.name.removeprefix(f'{table} ')}", entry.sql, table=owner)
+    subject = db.qualify_table(entry.schema, entry.name) if entry.schema else entry.name
+    return DdlStatement(phase, kind, subject, entry.sql)
+
+
+def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterator[DdlStatement]:
+    """The keys by which rows are loaded come before the rows. That of a partitioned table needs those of its parts."""
+    keys = set[tuple[str, str]]()
+    for entry in entries:
+        statement = _build_statement(db, entry, _LATE_PHASES.get(entry.type, "cutover"))
+        constraint = _CONSTRAINT.match(entry.sql)
+        if (constraint and constraint[3]) or "REPLICA IDENTITY USING INDEX" in entry.sql:
+            keys.add((entry.schema, statement.subject.removeprefix(f"{statement.table}.")))
+            yield replace(statement, phase="tables")
+        elif entry.type == "INDEX ATTACH" and (entry.schema, entry.name) in keys:
+            yield replace(statement, phase="tables")
+        elif entry.type == "FK CONSTRAINT" and constraint and constraint[1] and not _is_unchecked(entry.sql):
+            # Without ONLY the table is partitioned, and its key cannot be NOT VALID before PostgreSQL 18.
+            yield replace(statement, sql=f"{entry.sql} NOT VALID")
+            validation = f"ALTER TABLE {quote_table(db, statement.table)} VALIDATE CONSTRAINT {constraint[2]}"
+            yield replace(statement, phase="validation", sql=validation)
+        else:
+            yield statement
+
+
+def _is_unchecked(sql: str) -> bool:
+    return sql.endswith(("NOT VALID", "NOT ENFORCED"))
+
+
+def _pair_sequences(source: Database, sequences: Sequence[Row], plan: StructurePlan) -> None:
+    created = {statement.subject for statement in plan.statements if statement.kind == "sequence"}
+    for schema, name, is_readable, is_of_extension in sequences:
+        subject = source.qualify_table(schema, name)
+        quoted = source.quote_name(schema, name)
+        if is_readable and (subject in created or is_of_extension):
+            is_there = not is_of_extension or not any(finding.kind == "extension" for finding in plan.findings)
+            plan.sequences += [SequencePair(source_sequence=quoted, sink_sequence=quoted)] * is_there
+        elif subject in created:
+            plan.findings.append(report_unreadable_sequence(subject, quoted))
+
+
+def report_unreadable_sequence(subject: str, quoted: str) -> Finding:
+    """Return the obstacle for a sequence of the source whose value the user may not read."""
+    remedy = f"run `GRANT SELECT ON SEQUENCE {quoted} TO` the source's user"
+    return Finding("obstacle", "unreadable", subject, "the user may not read this sequence", remedy)
+
+
+async def _find_omissions(source: Database, sink: Database) -> list[Finding]:
+    [[has_large_objects, publications, settings, locale]] = await source.fetch_rows(_DATABASE)
+    [[*_, sink_locale]] = await sink.fetch_rows(_DATABASE)
+    message = "owners and grants are not copied, so the sink's user owns everything"
+    findings = [Finding("note", "grants", "", message, "grant other roles what they need")]
+    if has_large_objects:
+        remedy = "copy them with `pg_dump --data-only --blobs --exclude-table='*.*'` while the application is stopped"
+        findings.append(Finding("loss", "large-objects", "", "large objects are not copied", remedy))
+    if publications:
+        message = f"publications and subscriptions are not copied: {publications}"
+        findings.append(Finding("note", "publications", "", message, "create them in the sink"))
+    if settings:
+        message = f"the settings of the database and its roles are not copied: {settings}"
+        findings.append(Finding("note", "settings", "", message, "set them with ALTER DATABASE in the sink"))
+    if locale != sink_locale:
+        message = (
+            f"the source has the encoding and collation {locale}, the sink {sink_locale}, so text may sort otherwise"
+        )
+        findings.append(Finding("note", "collation", "", message, "create the sink's database like the source's"))
+    return findings
+
+
+_WITH_PARTS = f"""
+WITH RECURSIVE named(id) AS (
+  SELECT t.oid FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = relnamespace
+  JOIN unnest({PLACEHOLDER}::text[], {PLACEHOLDER}::text[]) AS given(space, title)
+    ON (nspname, relname) = (space, title)
+  UNION SELECT objid FROM named
+  JOIN pg_depend ON refclassid = 'pg_class'::regclass AND refobjid = id AND classid = refclassid AND deptype = 'a'
+  JOIN pg_class ON oid = objid AND (relkind = 'S' OR relispartition))
+SELECT nspname::text, relname::text FROM named JOIN pg_class AS t ON t.oid = id
+JOIN pg_namespace AS n ON n.oid = relnamespace"""  # noqa: S608 -- a constant
+"""Some tables, with their partitions and their sequences."""
+SEQUENCES = """
+SELECT nspname::text, relname::text,
+       has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(s.oid, 'SELECT'),
+       EXISTS (SELECT FROM pg_extension WHERE s.oid = ANY(extconfig))
+FROM pg_class AS s JOIN pg_namespace AS n ON n.oid = relnamespace
+WHERE relkind = 'S' AND nspname !~ '^(pg_|_collect)' AND relname !~ '^_collect' ORDER BY 1, 2"""
+"""Each sequence: its schema and name, whether it is readable, and whether an extension keeps the user's ids in it."""
+_DATABASE = """
+SELECT EXISTS (SELECT FROM pg_largeobject_metadata),
+       (SELECT string_agg(name, ', ') FROM (
+          SELECT pubname FROM pg_publication WHERE pubname !~ '^_?collect_'
+          UNION ALL SELECT subname FROM pg_subscription WHERE subdbid = d.oid) AS names(name)),
+       (SELECT string_agg(DISTINCT split_part(setting, '=', 1), ', ')
+        FROM pg_db_role_setting, unnest(setconfig) AS setting WHERE setdatabase = d.oid),
+       pg_encoding_to_char(encoding) || ' ' || datcollate
+FROM pg_database AS d WHERE datname = current_database()"""

@@ -1,0 +1,132 @@
+"""Lets the sink's sequences and AUTO_INCREMENT counters continue where those of the source stand."""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from plugins.mysql.dialect import Mysql
+from plugins.postgresql.dialect import Postgresql
+from plugins.sql.database import Database, Row
+from plugins.structure.inventory import quote_table
+from plugins.structure.plan import SequencePair, StructurePlan
+from plugins.structure.quoting import quote_text
+
+SELECTS_PER_STATEMENT = 100
+
+
+class SequenceState(NamedTuple):
+    """`is_unused`: it still stands at its start."""
+
+    next_value: int
+    increment: int = 1
+    minimum: int = 1
+    maximum: int = 2**64
+    is_unused: bool = False
+
+
+class LaggingSequence(NamedTuple):
+    """A counter of the sink whose next value must become `wanted`."""
+
+    pair: SequencePair
+    state: SequenceState
+    wanted: int
+
+    @property
+    def name(self) -> str:
+        return (self.pair.sink_sequence or self.pair.sink_table).replace('"', "").replace("`", "")
+
+
+async def set_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:
+    """Move each counter to the source's next value, and past the values of its column. None goes back."""
+    statements = []
+    for pair, state, wanted in await find_lagging_sequences(source, sink, plan):
+        if not pair.sink_sequence:
+            statements.append(f"ALTER TABLE {quote_table(sink, pair.sink_table)} AUTO_INCREMENT = {wanted}")
+            continue
+        previous = wanted - state.increment
+        position = f"{previous}, true" if state.minimum <= previous <= state.maximum else f"{wanted}, false"
+        if isinstance(sink, Postgresql):
+            statements.append(f"SELECT setval({quote_text(pair.sink_sequence)}, {position})")
+        else:
+            statements.append(f"DO SETVAL({pair.sink_sequence}, {position})")
+    if statements:
+        await sink.execute_script(";\n".join(statements))
+
+
+async def find_lagging_sequences(source: Database, sink: Database, plan: StructurePlan) -> list[LaggingSequence]:
+    """Find the counters of the sink that would hand out a value that the source or a row has used."""
+    pairs = plan.sequences
+    source_sequences = await _read_sequences(source, {pair.source_sequence for pair in pairs} - {""})
+    source_counters = await read_table_counters(source) if any(pair.source_table for pair in pairs) else {}
+    sink_sequences = await _read_sequences(sink, {pair.sink_sequence for pair in pairs} - {""})
+    sink_counters = {} if all(pair.sink_sequence for pair in pairs) else await read_table_counters(sink)
+    with_column = [pair for pair in pairs if pair.sink_column and pair.sink_sequence]
+    selects = [_select_extreme(sink, pair, sink_sequences[pair.sink_sequence]) for pair in with_column]
+    extremes = dict(zip(with_column, await _fetch_each(sink, selects), strict=True))
+    lagging = dict[str, LaggingSequence]()
+    for pair in pairs:
+        state = sink_sequences.get(pair.sink_sequence) or SequenceState(sink_counters.get(pair.sink_table, 1))
+        direction = 1 if state.increment > 0 else -1
+        candidates = [source_counters[pair.source_table]] if pair.source_table in source_counters else []
+        if pair.source_sequence:
+            candidates.append(source_sequences[pair.source_sequence].next_value)
+        if pair in extremes and extremes[pair][0] is not None:
+            candidates.append(int(extremes[pair][0]) + direction)
+        name = pair.sink_sequence or pair.sink_table
+        candidates += [lagging[name].wanted] if name in lagging else []  # several columns may share a sequence
+        wanted = max(candidates, key=direction.__mul__, default=state.next_value)
+        has_cycled = plan.route == "same engine" and state.is_unused and wanted != state.next_value
+        if (wanted - state.next_value) * direction > 0 or has_cycled:
+            lagging[name] = LaggingSequence(pair, state, wanted)
+    return [*lagging.values()]
+
+
+async def read_table_counters(db: Database) -> dict[str, int]:
+    """Read the next value of each table that has AUTO_INCREMENT in MySQL, or has used AUTOINCREMENT in SQLite."""
+    if isinstance(db, Mysql):
+        await db.execute("SET @collect = 0 /*!80000 , information_schema_stats_expiry = 0 */")  # or it is a day old
+        rows = await db.fetch_rows(
+            "SELECT table_name, auto_increment FROM information_schema.tables "
+            "WHERE table_schema = DATABASE() AND auto_increment IS NOT NULL"
+        )
+    elif await db.fetch_rows("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'"):
+        rows = await db.fetch_rows("SELECT name, seq + 1 FROM sqlite_sequence")
+    else:
+        rows = ()
+    return {table: int(value) for table, value in rows}
+
+
+def _select_extreme(sink: Database, pair: SequencePair, state: SequenceState) -> str:
+    column = sink.quote_name(pair.sink_column)
+    extreme = "max" if state.increment > 0 else "min"
+    within = f"{column} BETWEEN {state.minimum} AND {state.maximum}"
+    return f"CAST({extreme}({column}) AS DECIMAL(20)) FROM {quote_table(sink, pair.sink_table)} WHERE {within}"
+
+
+async def _read_sequences(db: Database, names: Collection[str]) -> dict[str, SequenceState]:
+    """MariaDB shows only the end of the values that it has cached, which is past those that it has handed out."""
+    if isinstance(db, Postgresql):
+        selects = [
+            "last_value::numeric + is_called::int * seqincrement, seqincrement, seqmin, seqmax, "
+            f"last_value = seqstart AND NOT is_called FROM {name}, pg_sequence "
+            f"WHERE seqrelid = {quote_text(name)}::regclass"
+            for name in names
+        ]
+    else:
+        selects = [f"next_not_cached_value, increment, minimum_value, maximum_value, 0 FROM {name}" for name in names]
+    rows = await _fetch_each(db, selects)
+    return {
+        name: SequenceState(int(next_value), increment or 1, minimum, maximum, bool(is_unused))
+        for name, (next_value, increment, minimum, maximum, is_unused) in zip(names, rows, strict=True)
+    }
+
+
+async def _fetch_each(db: Database, selects: Sequence[str]) -> list[Row]:
+    """Fetch the single row of each query with few statements. `selects`: their text after SELECT."""
+    rows = list[Row]()
+    for start in range(0, len(selects), SELECTS_PER_STATEMENT):
+        parts = enumerate(selects[start : start + SELECTS_PER_STATEMENT])
+        fetched = await db.fetch_rows(
+            " UNION ALL ".join(f"SELECT {n}, {select}" for n, select in parts) + " ORDER BY 1"
+        )
+        rows += [tuple(row)[1:] for row in fetched]
+    return rows
