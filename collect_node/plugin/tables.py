@@ -1,6 +1,6 @@
 """The options, column rules and errors that all table sinks share."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
 from msgspec.structs import replace
@@ -106,6 +106,11 @@ def rename_reserved_field(name: str, taken: Container[str]) -> str:
     while name in taken:
         name = f"_source{name}"
     return name
+
+
+def rename_site_in_key(key: Sequence[str]) -> tuple[str, ...]:
+    """Return the key of a site's source, with the name under which its column `_site` is stored."""
+    return tuple(rename_reserved_field(name, key) if is_site_field(name) else name for name in key)
 
 
 def explain_lost_values(place: str, columns: Iterable[str]) -> str:

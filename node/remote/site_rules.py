@@ -86,6 +86,14 @@ def _is_flat_kind(kind: str) -> bool:
         return False
 
 
+def _matches_key(named: Sequence[str] | None, sent: Sequence[str]) -> bool:
+    """Check the key of a site against that of the task, in which `_site` may also name a column of the source."""
+    stored = {*add_site_to_key(sent)}
+    if named and SITE in named and SOURCE_SITE not in named:
+        stored.discard(SOURCE_SITE)
+    return not named or stored == {*add_site_to_key(named)}
+
+
 def _build_refusal(reason: str) -> Permanent:
     return Permanent(f"the task does not allow {reason}", code="forbidden")
 
@@ -117,12 +125,12 @@ class SiteRules:
         modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
-        if not run.stream and run.mode == "upsert" and {*(table.get("key") or run.key)} != {*run.key}:
+        if not run.stream and run.mode == "upsert" and not _matches_key(table.get("key"), run.key):
             raise _build_refusal(f"the key {', '.join(run.key)}")
         rule = streams.merge_stream_rules(spec, run.stream)
         if run.stream and run.mode == "upsert" and not run.changes:
             mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode
-            if mode != run.mode or {*(rule.key or run.key)} != {*run.key}:
+            if mode != run.mode or not _matches_key(rule.key, run.key):
                 raise _build_refusal(f"an upsert with the key {', '.join(run.key)}")
 
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
@@ -154,8 +162,12 @@ class SiteRules:
     def check_stream(self, name: str) -> None:
         if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
             raise _build_refusal(f"a brace in the name of the stream {name!r}")
-        if not any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs)):
+        if not self.accepts_table(name):
             raise _build_refusal(f"the stream {name!r}; to deliver its records, add it to the task again")
+
+    def accepts_table(self, name: str) -> bool:
+        """Check whether the task includes a table now, or did so before a recent edit."""
+        return any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs))
 
     def selects_table(self, name: str) -> bool:
         """Check whether the task includes a table now."""

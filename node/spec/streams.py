@@ -15,12 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
+from collect_node.plugin.context import SITE
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
+from plugins.site_buffer import BUFFER_SINK
 from plugins.table_names import ALL_SCHEMAS, matches_name
 from state.facts import SinkSettings, StreamPlan
 
@@ -250,13 +252,26 @@ def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
 def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:
-    """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams]."""
-    own: list[str] = table.get("key", [])
-    if rule.key or not own:
+    """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams].
+
+    The main mesh adds the name of a site to each key. So at a site, `_site` stays in a key only if the source has such
+    a column, or if it is the whole key.
+    """
+    own: list[str] = key if rule.key else table.get("key", [])
+    if not own:
         return key
     columns = stream.schema.index_fields()
-    lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in own)
-    return key if lacks_fields else own
+    added = set[str]()
+    if table["plugin"] == BUFFER_SINK and (own == [SITE] or not _has_site_column(columns, steps)):
+        added = {SITE}
+    lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in {*own} - added)
+    if lacks_fields and not rule.key:
+        return key
+    return [field for field in own if field not in added] or own
+
+
+def _has_site_column(columns: Collection[str], steps: Sequence[_Step]) -> bool:
+    return SITE in columns and may_have_field(SITE, columns, steps)
 
 
 def may_have_field(field: str, columns: Collection[str], steps: Sequence[_Step]) -> bool:

@@ -149,13 +149,19 @@ async def test_a_column_named_site_arrives_and_its_rows_are_repaired(shops: Shop
     both = stock | {"source": {"plugin": "sql", "connection": "till", "schema": "main"}}
     shops.sell(site, 1)
     task = await shops.submit("stock", shops.build_sink("{stream}"), **both, diff={"schedule": "0 3 29 2 *"})
-    unclear = await shops.submit("unclear", shops.build_sink("unclear", mode="upsert", key=["_site", "id"]), **stock)
+    named = await shops.submit("named", shops.build_sink("named", mode="upsert", key=["_site", "id"]), **stock)
+    await shops.submit("sold", shops.build_sink("sold", mode="upsert", key=["_site", "id"]))
+    unclear = await shops.submit("unclear", shops.build_sink("unclear", mode="upsert", key=["_site"]), **stock)
     expected = sorted(run_sql(till, "SELECT 'rome', * FROM stock"))
 
-    def read_copy() -> Rows:
-        return sorted(run_sql(warehouse, "SELECT _site, _source_site, id, note FROM stock"))
+    def read_copy(table: str = "stock") -> Rows:
+        return sorted(run_sql(warehouse, f"SELECT _site, _source_site, id, note FROM {table}"))
 
     await shops.wait_until_equal(read_copy, lambda: expected)
+    await shops.wait_until_equal(lambda: read_copy("named"), lambda: expected)
+    await shops.wait_until_equal(lambda: shops.read_table("sold"))
+    await shops.mesh.wait_for_report("rome", named, lambda report: report.state == "succeeded")
+    assert [(result.state, result.rows) for result in (await client.diff(named)).streams] == [("equal", 4)]
     await shops.mesh.wait_for_report("rome", task, lambda report: report.state == "succeeded")
     await shops.mesh.wait_for_report("rome", unclear, lambda report: report.last_run == "failed")
     async with site.open_client() as own:

@@ -35,7 +35,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, SITE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.tables import is_site_field, rename_reserved_field
+from collect_node.plugin.tables import rename_site_in_key
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -367,20 +367,22 @@ class JobPlugins:
         return False
 
     def names_site_in_key(self, stream: str = "") -> bool:
-        """Check whether the task file of a site has `_site` in a key. There it means the name of the site."""
+        """Check whether the task file of a site has `_site` in a key, and the plan has not bound it to a column."""
+        if self.job.stream and any(SITE in sink.key and len(sink.key) > 1 for sink in self.job.stream.sinks):
+            return False
         whole = self._task_spec
         keys = [merge_stream_rules(whole, self.stream_name or stream).key, *(table.get("key") for table in whole.sink)]
         return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
 
     def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
         """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
-        return [name for name in key if name != SITE or not self.names_site_in_key(stream)]
+        return [] if [*key] == [SITE] and self.names_site_in_key(stream) else [*key]
 
     def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
         """Return a key as a site sends it, which is with another name for a column `_site` of the source."""
         if not self.writes_to_buffer or self.names_site_in_key():
             return tuple(key)
-        return tuple(rename_reserved_field(name, key) if is_site_field(name) else name for name in key)
+        return rename_site_in_key(key)
 
     @property
     def follows_log(self) -> bool:

@@ -392,7 +392,8 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
     job = plugins.job
     spec = plugins.spec
-    if not streams.needs_source_key(spec, plugins.registry):
+    may_name_site_column = plugins.names_site_in_key() and not source.captures_changes
+    if not (streams.needs_source_key(spec, plugins.registry) or may_name_site_column):
         return plugins
     stream = streams.choose_stream_settings(
         spec, "", await source.describe_stream(""), plugins.registry, has_cursor=True

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
+from collect_node.plugin.tables import rename_site_in_key
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.diff_rows import StreamRows
@@ -109,12 +110,13 @@ class SourceServer:
         self._rows = rows = StreamRows(subject, name, 0, lambda _: None)
         await rows.open_source(self._stack)
         job = rows.plugins.job
+        rename_key = rename_site_in_key if rows.plugins.captures_changes else rows.plugins.name_site_key
         run = SiteRun(
             stream=rows.plugins.stream_name,
             label=job.stream.label if job.stream else "",
             task_mode=job.mode,
             mode=rows.mode,
-            key=rows.plugins.name_site_key(rows.key),
+            key=rename_key(rows.key),
             changes=rows.plugins.captures_changes,
         )
         return calls.SourceDescription(

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
 from collect_node.plugin.changes import PREVIOUS_KEY, UNCHANGED
+from collect_node.plugin.context import SITE
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.tables import RESERVED_NAME, is_site_field, rename_reserved_field
 from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS
@@ -44,7 +45,8 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
         return batch
     keys = [batch.schema.key, *(table.get("key") or () for table in plugins.spec.sink)]
     is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
-    if is_misnamed or plugins.names_site_in_key(batch.stream):
+    is_bound = plugins.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
+    if is_misnamed or (plugins.names_site_in_key(batch.stream) and not is_bound):
         name = [*names][-1]
         raise Permanent(
             f"the source has a field {name}, which the key cannot tell from the name of the site; add the transform "
