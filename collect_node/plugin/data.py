@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.plugin.changes import ChangeContext, ChangeStep
+from collect_node.plugin.changes import CHANGE, ChangeContext, ChangeStep
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.types import Schema
 
@@ -191,6 +191,13 @@ class Batch(msgspec.Struct):
     change: ChangeStep | None = None
     origins: Sequence[int] | None = None
     removes: bool = False
+
+
+def is_reload_record(batch: Batch) -> bool:
+    """Check whether a batch of a history is the record that precedes a new load of its table."""
+    return not isinstance(batch.records, Columns) and any(
+        record.get(CHANGE) == "reload" for record in batch.records[:1]
+    )
 
 
 def list_batch_fields(batch: Batch) -> list[str]:

@@ -80,7 +80,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `error`, `code`: why the delivery fails. `blocked`: it will not succeed until somebody acts.
     - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
     - `sealed_error`: the reason for `error`, which the main mesh has encrypted for itself.
-    - `stopped`: each table that the sink of a mirror has stopped -> the reason, encrypted in the same way.
+    - `stopped`: each table of a change stream that the sink has stopped -> the reason, encrypted in the same way.
     """
 
     records: int = 0

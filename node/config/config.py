@@ -446,6 +446,16 @@ class UpstreamConfig(msgspec.Struct, frozen=True, kw_only=True):
         ),
         v.parse_positive_size,
     ] = 10 << 30
+    max_gap: Annotated[
+        float,
+        about(
+            "If a history, or a mirror that keeps deleted rows, cannot store a table, the site gives up the buffered "
+            "changes of that table, so that the others continue. If its backlog is older than this, all tables wait "
+            "for your decision instead. With 0 they always do.",
+            title="duration",
+        ),
+        v.make_duration_parser(0.0),
+    ] = 600.0
     urls: Annotated[
         tuple[str, ...],
         about("The https:// addresses of the main mesh, if this site cannot use those that the mesh names."),

@@ -21,6 +21,7 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
 )
+from collect_node.plugin.data import is_reload_record
 from collect_node.plugin.exact_json import from_json, to_json
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, Job, hash_position
@@ -126,7 +127,7 @@ class BufferSink(Sink[Any], Flushable):
             self._frames += encode_frame(Write(self._number, encoded))
             has_content = batch.records or batch.schema.fields or (step and step.action)
             self._pending = replace(self._pending, weight=self._pending.weight + weight * bool(has_content))
-        has_action = self._pending.has_action or bool(step and step.action)
+        has_action = self._pending.has_action or bool(step and (step.action or is_reload_record(batch)))
         records = self._pending.records + (0 if batch.removes else len(batch.records))
         self._pending = replace(self._pending, records=records, has_action=has_action or batch.removes)
         while len(self._frames) >= CHUNK_BYTES:

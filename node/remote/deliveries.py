@@ -171,13 +171,13 @@ class SinkNotice(msgspec.Struct, tag=15, array_like=True):
 
 
 class TableRefused(msgspec.Struct, tag=21, array_like=True):
-    """The error that ends the session concerns only this table of a mirror.
+    """The error that ends the session concerns only this table of a change stream.
 
-    `needs_consent`: a new load may not bring back the rows that are lost if the table is stopped.
+    `is_lossy`: a new load may not bring back the records that are left out if the table is stopped.
     """
 
     table: str
-    needs_consent: bool
+    is_lossy: bool
 
 
 class StoppedTables(msgspec.Struct, tag=22, array_like=True):

@@ -7,8 +7,9 @@ All tables share one buffer, so the rule of `plugins.changes.stops` takes three 
    on, and stores that with the `Head`.
 3. `StoppedTables` tells the site to stop reading the table. When the site tries a new load, the receiver takes it.
 
-Only a mirror can catch up by a load. If it keeps deleted rows, the buffer may have rows that the source no longer has,
-so the site takes step 2 only when the user has agreed. A history is never continued without a table.
+A load makes up for all that an exact mirror has missed. A history, or a mirror that keeps deleted rows, lacks the
+changes of a stopped table for good, as it does without sites. But a buffer may hold weeks of them. So for these sinks,
+the site asks the user before step 2 if its backlog is older than `upstream.max_gap`, or if no other table is left.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,6 +17,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch
+from collect_node.plugin.data import is_reload_record
 from node.remote.deliveries import StoppedTable
 
 MAX_REASONS = 5
@@ -25,13 +27,13 @@ MAX_REASONS = 5
 class TableGate:
     """Decides which batches of a site reach the sink.
 
-    `stored`: the stopped tables of the head. `faults`: those of `Begin`. `is_selected`: whether the task has a table.
+    `stored`: the stopped tables of the head. `faults`: those of `Begin`. `is_accepted`: whether a table may arrive.
     """
 
     def __init__(
-        self, stored: Mapping[str, StoppedTable], faults: Mapping[str, StoppedTable], is_selected: Callable[[str], bool]
+        self, stored: Mapping[str, StoppedTable], faults: Mapping[str, StoppedTable], is_accepted: Callable[[str], bool]
     ) -> None:
-        tables = [(name, table) for name, table in {**stored, **faults}.items() if is_selected(name)]
+        tables = [(name, table) for name, table in {**stored, **faults}.items() if is_accepted(name)]
         self.tables = {
             name: table if index < MAX_REASONS else replace(table, sealed_error="")
             for index, (name, table) in enumerate(tables)
@@ -46,6 +48,9 @@ class TableGate:
             return True
         if batch.stream in self._faults:  # the load that has failed may begin in this very commit
             return False
+        if is_reload_record(batch):  # a history shows each row of a load at once
+            del self.tables[batch.stream]
+            return True
         if batch.change.action == "begin":
             self.tables[batch.stream] = replace(table, is_loading=True)
             return True

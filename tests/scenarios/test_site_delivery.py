@@ -404,7 +404,7 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
     warehouse = ScratchDatabase(postgresql_logical)
     names = ("clients", "sales", "tags")
     till.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, postcode int)" for name in names))
-    await shops.open_shop("lyon", till.url)
+    await shops.open_shop("lyon", till.url, max_gap=0)
     await shops.mesh.client.add_connection("stops", warehouse.url)
     source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
     sink = {"plugin": "sql", "connection": "stops", "table": "{stream}"}
@@ -448,6 +448,45 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
     till.run("ALTER TABLE tags ADD PRIMARY KEY (id)")
     await insert_and_compare(3, *names)
     await shops.mesh.wait_for_report("lyon", task, lambda at: not at.error)
+
+
+async def test_a_table_that_a_history_refuses_stops_alone(shops: Shops, postgresql_logical: str) -> None:
+    till = ScratchDatabase(postgresql_logical)
+    warehouse = ScratchDatabase(postgresql_logical)
+    mesh = shops.mesh
+    till.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, postcode int)" for name in ("clients", "sales")))
+    till.run("INSERT INTO clients VALUES (1, 1)", "INSERT INTO sales VALUES (1, 1)")
+    await shops.open_shop("nice", till.url)
+    await mesh.client.add_connection("history", warehouse.url)
+    source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
+    sink = {"plugin": "sql", "connection": "history", "table": "{stream}", "mode": "append"}
+    task = await shops.submit("history", sink, source=source, mode="incremental")
+    only_sink = sink | {"table": "only_{stream}"}
+    only = await shops.submit("only", only_sink, source=source | {"exclude": ["sales"]}, mode="incremental")
+
+    async def wait_for_history(table: str, *changes: tuple[str, int | None]) -> None:
+        def read_changes() -> Rows:
+            rows = sorted(warehouse.read_table(table), key=lambda row: row["_sequence"])
+            return [(row["_change"], row["id"]) for row in rows]
+
+        await shops.wait_until_equal(read_changes, lambda: [*changes])
+
+    for table in ("clients", "sales", "only_clients"):
+        await wait_for_history(table, ("read", 1))
+    warehouse.run("ALTER TABLE clients RENAME TO away", "CREATE VIEW clients AS SELECT DISTINCT * FROM away")
+    warehouse.run("ALTER TABLE only_clients RENAME TO gone", "CREATE VIEW only_clients AS SELECT DISTINCT * FROM gone")
+    till.run("INSERT INTO clients VALUES (2, 2)", "INSERT INTO sales VALUES (2, 2)")
+    await wait_for_history("sales", ("read", 1), ("insert", 2))
+    stop = "table clients is stopped: .*the history lacks its changes.*pause and resume"
+    await mesh.wait_for_report("nice", task, lambda at: re.match(stop, at.error or "") and not at.blocked)
+    await mesh.wait_for_report("nice", only, lambda at: at.blocked and "no other table" in (at.error or ""))
+
+    warehouse.run("DROP VIEW clients", "ALTER TABLE away RENAME TO clients")
+    await mesh.client.control_task(task, "pause")
+    await mesh.wait_for_report("nice", task, lambda at: at.state == "paused")
+    await mesh.client.control_task(task, "resume")
+    await wait_for_history("clients", ("read", 1), ("reload", None), ("read", 1), ("read", 2))
+    await mesh.wait_for_report("nice", task, lambda at: not at.error)
 
 
 async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops, postgresql_logical: str) -> None:

@@ -255,7 +255,7 @@ class _ReceivedRun:
         if self._run.task_mode != "full" and history.run and history.generation == self._run.generation:
             accepts = self._begin.accepts or self._context.consumed
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
-                if not self._may_stop_tables:
+                if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published records are missing: {missing}", code="sink-behind")
                 self._plugins.warn(describe_missing_rows(self._plugins, missing, "--full-refresh --site SITE"))
 
@@ -276,30 +276,37 @@ class _ReceivedRun:
     # ---- stopped tables
 
     @property
+    def _is_mirror(self) -> bool:
+        return self._run.changes and self._run.mode == "upsert" and self._plugins.get_sink_traits(0).mirrors_changes
+
+    @property
     def _may_stop_tables(self) -> bool:
-        """Whether the sink is a mirror of several tables, and remembers the head across runs."""
+        """Whether the sink gets the changes of several tables, and remembers the head across runs."""
         spec = self._plugins.spec
-        is_mirror = (
-            self._run.changes and self._run.mode == "upsert" and self._plugins.get_sink_traits(0).mirrors_changes
-        )
         has_one_table = bool(spec.source.get("table") or spec.source.get("collection"))
-        return is_mirror and not has_one_table and self._plugins.get_sink_traits(0).has(Verifiable)
+        return self._run.changes and not has_one_table and self._plugins.get_sink_traits(0).has(Verifiable)
 
     def open_gate(self) -> None:
         """Call it after `check_head`."""
         faults = self._begin.faults if self._may_stop_tables else {}
-        self._gate = TableGate(self._head.stopped, faults, self._rules.selects_table)
+        self._gate = TableGate(self._head.stopped, faults, self._rules.accepts_table)
         if self._head.stopped:
-            self._session.send(wire.StoppedTables(self._head.stopped))
+            self._report_stopped_tables(self._head)
+
+    def _report_stopped_tables(self, head: wire.Head) -> None:
+        """A table that an edit has removed stays stopped for the rest of the buffer, but is no longer a problem."""
+        tables = {name: table for name, table in head.stopped.items() if self._rules.selects_table(name)}
+        self._session.send(wire.StoppedTables(tables))
 
     def refuse_table(self, error: TableError) -> Permanent:
         """Tell the site if it can continue without a table. Returns the error that ends the session."""
         if not (self._run.changes and error.table):
             return error
         text = str(error).removeprefix(f"table {error.table}: ")
-        if not (self._may_stop_tables and self._rules.selects_table(error.table)):
+        if not (self._may_stop_tables and self._rules.accepts_table(error.table)):
             return Permanent(f"table {error.table}: {text}", code=error.code)
-        is_exact = choose_on_delete(self._plugins.spec.sink[0].get("on_delete"), changes=True) == "delete"
+        on_delete = choose_on_delete(self._plugins.spec.sink[0].get("on_delete"), changes=True)
+        is_exact = self._is_mirror and on_delete == "delete"
         self._session.send(wire.TableRefused(error.table, not (is_exact or self._gate.was_stopped(error.table))))
         command = self._plugins.format_run_command("--full-refresh")
         text = text.replace(f"`{command}`", f"`{command} --site SITE --stream {shlex.quote(error.table)}`")
@@ -398,7 +405,7 @@ class _ReceivedRun:
             self._records -= refused
         self._gate.mark_committed()
         if head.stopped or before.stopped:
-            self._session.send(wire.StoppedTables(head.stopped))
+            self._report_stopped_tables(head)
         self._session.send(wire.Committed(head.id, head.sequence, len(self._letters.uncommitted)))
         self._head = head
         self._records = 0

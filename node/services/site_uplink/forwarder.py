@@ -16,9 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Source
+from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.exact_json import from_json
 from collect_node.schema.sites import Assignment, Backlog
 from node.calls import handles
 from node.core.protocol.jobs import DeadLetter, JobKey
@@ -449,16 +452,28 @@ class Forwarder:
     ) -> None:
         """Let the next session leave out a table. Raises DeliveryFailed if the user must agree to that first."""
         task = delivery.key[0]
-        if refused.needs_consent:
+        if refused.is_lossy and (obstacle := await self._explain_stop_obstacle(buffer, delivery, refused.table)):
             if not self._has_accepted_sink(task, buffer.logs[delivery.key]):
                 command = f"{_format_run_command(self._assignments.get(task))} --accept-sink"
                 text = (
-                    f"table {refused.table}: {output.error}. The other tables wait, because the buffer may have rows "
-                    f"that the source has deleted since. To give them up and stop only this table, run `{command}`"
+                    f"table {refused.table}: {output.error}; the delivery waits until this is solved, because "
+                    f"{obstacle}. To give up the buffered changes of this table and stop only it, run `{command}`"
                 )
                 raise DeliveryFailed(text, _TABLE_REFUSED, blocked=True, sealed=output.sealed_error)
             await self._call_buffer(buffer.update_log, delivery.key, seen_accepts=self._assignments[task][0].accepts)
         delivery.faults[refused.table] = wire.StoppedTable(output.sealed_error)
+
+    async def _explain_stop_obstacle(self, buffer: Buffer, delivery: _Delivery, table: str) -> str:
+        """Say why the site does not give up the buffered changes of a table by itself; "" if it does."""
+        oldest = await self._call_buffer(buffer.list_entries, delivery.key, 1)
+        if oldest and time.time() - oldest[0].at >= self._host.config.upstream.max_gap:
+            return "the backlog is older than upstream.max_gap, and may have changes that the source no longer has"
+        run = buffer.logs[delivery.key].run
+        shards = await self._call_buffer(buffer.read_positions, delivery.key, run.name if run else "")
+        followed = _list_followed_tables(shards)
+        if followed and followed <= {table, *delivery.stopped, *delivery.faults}:
+            return "no other table is left"
+        return ""
 
     async def _store_letters(self, delivery: _Delivery, letters: list[DeadLetter], entries: list[Entry]) -> None:
         """Make the records that the sink has refused dead letters of the local task, and empty the list."""
@@ -579,6 +594,16 @@ class Forwarder:
                 logger.warning(event, task=key[0], stream=key[1], records=log.records)
             await self._call_buffer(buffer.remove_log, key)
             self._has_room.set()
+
+
+def _list_followed_tables(shards: Mapping[str, calls.ShardState]) -> set[str]:
+    """List the tables that a change stream reads, according to the checkpoints of its run."""
+    followed = set[str]()
+    for shard in shards.values():
+        with contextlib.suppress(msgspec.ValidationError):  # a plan, or a position within a transaction
+            tables = msgspec.convert(from_json(shard.position), ChangePosition).tables
+            followed |= {name for name, state in tables.items() if not state.status}
+    return followed
 
 
 def _is_checkpoint(entry: Entry) -> bool:

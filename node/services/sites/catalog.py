@@ -96,6 +96,11 @@ class SiteTaskEntry:
         for index, command in enumerate(copy.history):
             self._by_site[command.site].append(index)
 
+    @property
+    def is_mirror(self) -> bool:
+        """Whether a change stream would update the rows of the sink, and not write a history."""
+        return self.sink is not None and self.sink.traits.mirrors_changes and self.sink.mode in ("", "upsert")
+
     def is_assigned_to(self, site: SiteRecord) -> bool:
         return self.spec.tenant == site.tenant and site.matches(self.spec.sites or {})
 

@@ -164,11 +164,11 @@ class SiteExchange:
         if instance != site.instance:
             site = await self._register_instance(site, instance, body, request)
         now = time.time()
-        assigned = {task.id for task in self._catalog.list_tasks(site)}
+        assigned = {task.id: task for task in self._catalog.list_tasks(site)}
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
         if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
             for task in body.report.tasks:
-                unseal_errors(task, self._host)
+                unseal_errors(task, self._host, is_mirror=task.task in assigned and assigned[task.task].is_mirror)
             seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
         self._sightings.add(seen)
         assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])

@@ -19,6 +19,10 @@ from node.services.sites.sightings import MAX_TEXT, MAX_WARNINGS
 from state.storage.cipher import Cipher, Undecryptable
 
 PLACEHOLDER = "the main mesh has not stored the records; `collect sites show` there has the reason"
+_MIRROR_SEQUEL = "the site tries a new load by itself"
+_HISTORY_SEQUEL = (
+    "the history lacks its changes until the next run loads it again; pause and resume a task that is running"
+)
 
 
 def _build_cipher(host: ServiceHost) -> Cipher | None:
@@ -36,14 +40,19 @@ def seal_error(output: SessionOutput, host: ServiceHost) -> SessionOutput:
     return replace(output, error=PLACEHOLDER, sealed_error=cipher.encrypt(padded).hex() if cipher else "")
 
 
-def unseal_errors(report: TaskReport, host: ServiceHost) -> None:
+def unseal_errors(report: TaskReport, host: ServiceHost, *, is_mirror: bool) -> None:
     """Put the text of a sealed error in the place of its placeholder, and describe the tables that the sink stops."""
     backlog = report.backlog
     if text := _decrypt_error(backlog.sealed_error, host):
         backlog.error = backlog.error.replace(PLACEHOLDER, text, 1)
+    count = len(report.stopped) + len(backlog.stopped)
+    sequel = _MIRROR_SEQUEL if is_mirror else _HISTORY_SEQUEL
     for table, sealed in itertools.islice(backlog.stopped.items(), MAX_WARNINGS):
         reason = _decrypt_error(sealed, host).rstrip(".") or "the sink cannot store it"
-        report.stopped.append(f"table {table} is stopped: {reason}; the site tries a new load by itself")
+        report.stopped.append(f"table {table} is stopped: {reason}; {sequel}")
+    if count > MAX_WARNINGS:
+        more = f"{count - MAX_WARNINGS + 1:,} more tables are stopped; `collect show` at the site lists them"
+        report.stopped[MAX_WARNINGS - 1 :] = [more]
     backlog.sealed_error = ""
     backlog.stopped = {}
 

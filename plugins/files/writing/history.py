@@ -30,7 +30,6 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
-    Columns,
     Erasable,
     Erasure,
     Field,
@@ -45,8 +44,8 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import CHANGE, PREVIOUS_KEY, TABLE, UNCHANGED
-from collect_node.plugin.data import SinkContent
+from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
+from collect_node.plugin.data import SinkContent, is_reload_record
 from collect_node.plugin.runs import build_superseded_error, require_position
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
@@ -202,7 +201,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         batch = replace(batch, schema=replace(batch.schema, fields=fields))
         if table in self._reloaded or not shards or not names <= shards[-1].fields:
             await self._open_shard(table, names, keeps_columns=table not in self._reloaded)
-        self._reloaded = self._reloaded | {table} if self.typed and _is_reload(batch) else self._reloaded - {table}
+        is_reload = self.typed and is_reload_record(batch)
+        self._reloaded = self._reloaded | {table} if is_reload else self._reloaded - {table}
         try:
             await shards[-1].sink.write(batch)
         except Permanent as error:
@@ -390,9 +390,3 @@ def _find_run_end(journal: Journal, context: SinkContext) -> RunEnd:
 
 def _name_run(segment: str, index: int) -> str:
     return f"{segment}_{index:04d}"
-
-
-def _is_reload(batch: Batch) -> bool:
-    return not isinstance(batch.records, Columns) and any(
-        record.get(CHANGE) == "reload" for record in batch.records[:1]
-    )

@@ -42,6 +42,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import Alteration
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import EncodedRows, SinkContent
+from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
 from collect_node.plugin.runs import (
     Publication,
@@ -108,7 +109,7 @@ from plugins.sql.writing.state import (
 from plugins.sql.writing.table_states import StoredTargets
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter
+from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite
 from plugins.table_names import ALL_SCHEMAS
 
 MAX_ROWS_PER_COMMIT = 20_000
@@ -199,6 +200,7 @@ class SqlSink(
         self._db: Database | None = None
         self._mirror: Mirror | None = None
         self._pending: dict[str, PendingRecords] = {}
+        self._names = DestinationNames()
         self._admitted: set[str] = set()
         self._count = self._bulk_count = self._size = 0
         self._announced = False
@@ -294,6 +296,8 @@ class SqlSink(
         if self._mirror is not None:
             await self._mirror.add_batch(name, batch)
             return
+        if batch.change is not None:
+            self._names.add_table(name, batch.stream)
         size = self._writer.validate_batch(batch)
         if batch.schema.fields and not batch.records and (batch.start == batch.end or batch.change):
             await self._writer.create_empty_table(name, batch.schema)
@@ -659,11 +663,11 @@ class SqlSink(
         state = self._state
         db = await self._ensure_connected(self._context.task)
         self._writer.forget_changed_values()
-        writes = [
-            write
-            for name, pending in self._pending.items()
-            for write in await self._writer.prepare_writes(name, pending, columnar=not search)
-        ]
+        writes: dict[str, list[TableWrite]] = {}  # a history has no foreign keys, so each table is written by itself
+        for name, pending in self._pending.items():
+            with self._names.blame(name):
+                prepared = await self._writer.prepare_writes(name, pending, columnar=not search)
+            writes.setdefault(name if context.changes else "", []).extend(prepared)
         async with db.transaction():
             if search:
                 await state.select_rows(TARGETS, "run", db.for_update)
@@ -671,8 +675,11 @@ class SqlSink(
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
             require_position(stored.position, expected)
             await db.make_constraints_immediate()
-            if refusals := await self._writer.write(writes, search=search):
-                raise _RolledBack(refusals)
+            for name, part in writes.items():
+                with self._names.blame(name):
+                    refusals = await self._writer.write(part, search=search)
+                if refusals:
+                    raise _RolledBack(refusals)
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
