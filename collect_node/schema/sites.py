@@ -170,6 +170,8 @@ class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `digest`: that of the assignments which the site has. `tasks`: the ids of all tasks that it keeps.
     - `computer`: a random id, which changes when the data directory is started on another computer or at another path.
     - `is_copy`: it was copied there while the site was running, so the original may still run.
+    - `is_restored`: its files are copies of those of a running site, although the computer seems to be the same.
+    - `uptime`: the seconds since this instance began.
     """
 
     report: SiteReport = msgspec.field(default_factory=SiteReport)
@@ -178,6 +180,8 @@ class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     tasks: list[str] = []
     computer: Annotated[str, msgspec.Meta(max_length=64)] = ""
     is_copy: bool = False
+    is_restored: bool = False
+    uptime: float = 0
 
 
 class SyncAnswer(msgspec.Struct, kw_only=True):

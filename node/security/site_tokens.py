@@ -5,7 +5,8 @@ the URLs to dial, and a checksum. The site generates its own credential and send
 enrollment whose answer was lost.
 
 The refusals that a site must tell apart, by the last word of the problem's `type`: 401 `site-token` (unknown, used or
-expired), 401 `site-revoked`, 401 `site-unknown`, 409 `site-fenced` (another instance is registered) and 429.
+expired), 401 `site-revoked`, 401 `site-unknown`, 409 `site-fenced` (another instance is registered), 409 `site-cloned`
+(it runs on another computer) and 429.
 """
 
 import contextlib

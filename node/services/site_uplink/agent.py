@@ -83,7 +83,7 @@ _ENDED = {
 _COPIED = "its data directory was copied from another computer or path, and the main mesh has not accepted it yet"
 _STOPPING = "stopping"
 """The reason to keep a task whose run may still commit. It raises no warning."""
-_HALTS = ("site-revoked", "site-fenced", "site-unknown")
+_HALTS = ("site-revoked", "site-fenced", "site-cloned", "site-unknown")
 
 
 class UpstreamAgent:
@@ -103,6 +103,7 @@ class UpstreamAgent:
         self._has_report = asyncio.Event()
         self._sync_lock = asyncio.Lock()
         self._instance = ""
+        self._began_at = read_boottime()
         self._previous = list[str]()
         self._announced: object = None
         self._outage = ""
@@ -123,6 +124,8 @@ class UpstreamAgent:
         if state.marks is None or not state.marks.is_same_computer(marks):
             state.computer = generate_instance()
             state.is_copy = state.is_copy or state.is_running
+        elif state.is_running and marks.is_copy_of(state.marks):
+            state.is_restored = True
         if state.is_copy:
             state.halted = state.halted or _COPIED
         state.marks = marks
@@ -142,6 +145,7 @@ class UpstreamAgent:
         known = self._state.instances
         self._previous = [*known[:1], *known[1:][1 - MAX_PREVIOUS_INSTANCES :]]
         self._instance = generate_instance()
+        self._began_at = read_boottime()
         self._link.headers = None
         self._state.instances = [*self._previous, self._instance]
         self._save_state()
@@ -313,10 +317,14 @@ class UpstreamAgent:
                 tasks=tasks,
                 computer=state.computer,
                 is_copy=state.is_copy,
+                is_restored=state.is_restored,
+                uptime=read_boottime() - self._began_at,
             )
             try:
                 body = await self._link.post_json(SYNC_PATH, request, headers)
             except Refused as refused:
+                if refused.problem.type.endswith("site-cloned") and not state.is_copy:
+                    self._note_clone()
                 if refused.problem.type.endswith(_HALTS):
                     self._halt_site(str(refused))
                 raise
@@ -359,6 +367,12 @@ class UpstreamAgent:
         self._save_state()
         log.info("joined the main mesh", site=answer.name, mesh=answer.mesh)
 
+    def _note_clone(self) -> None:
+        """Count as another computer from now on, so that a restart does not pass for a restore."""
+        self._state.computer = generate_instance()
+        self._state.is_copy = True
+        self._save_state()
+
     def _halt_site(self, reason: str) -> None:
         """Stop collecting: the site might take messages or changes that only another one can deliver."""
         self._link.headers = None
@@ -372,7 +386,8 @@ class UpstreamAgent:
         state = self._state
         listed = answer.assignments
         urls = answer.urls[:MAX_URLS] or state.urls
-        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls, "is_copy": False}
+        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls}
+        changes |= {"is_copy": False, "is_restored": False}
         if listed is None:
             listed = [assignment for assignment in state.assignments if assignment.task not in state.orphans]
         else:

@@ -1,28 +1,45 @@
 """Tells whether the data directory of a site is still where it last ran, or was moved or copied elsewhere.
 
-The name of the host and its virtual network interfaces do not count, because each new container has others.
+Each new container has another host name and other virtual network interfaces, so these alone do not make it another
+computer. But a container that has replaced an earlier one has the same files, whereas its clone has copies of them.
 """
 
 import contextlib
+import socket
 from pathlib import Path
 
 import msgspec
 
 _MACHINE_ID = Path("/etc/machine-id")
 _INTERFACES = Path("/sys/class/net")
+_MOUNTS = Path("/proc/self/mountinfo")
+MARK_FILE = "upstream.mark"
+"""An empty file that is never replaced, so its inode changes only when it is copied."""
 
 
 class ComputerMarks(msgspec.Struct, frozen=True):
-    """`path`: of the data directory. `addresses`: those of the network cards, which a cloned machine gets anew."""
+    """`path`: of the data directory. `addresses`: those of the network cards, which a cloned machine gets anew.
+
+    `inode`: of `MARK_FILE`. `volume`: the folder that is mounted as the data directory, or as its parent.
+    """
 
     path: str
     machine_id: str
     addresses: frozenset[str]
+    inode: int = 0
+    host: str = ""
+    volume: str = ""
+
+    def is_copy_of(self, other: "ComputerMarks") -> bool:
+        """Check whether the files were copied. An image of a whole disk cannot be told from its original."""
+        return bool(self.inode and other.inode) and self.inode != other.inode
 
     def is_same_computer(self, other: "ComputerMarks") -> bool:
         """A network card may be added or removed, as long as one stays."""
         has_other_cards = self.addresses and other.addresses and self.addresses.isdisjoint(other.addresses)
-        return (self.path, self.machine_id) == (other.path, other.machine_id) and not has_other_cards
+        is_other_container = self.is_copy_of(other) and (self.host, self.volume) != (other.host, other.volume)
+        is_same_place = (self.path, self.machine_id) == (other.path, other.machine_id)
+        return is_same_place and not (has_other_cards or is_other_container)
 
 
 def read_marks(data: Path) -> ComputerMarks:
@@ -30,7 +47,23 @@ def read_marks(data: Path) -> ComputerMarks:
     cards = [device.parent for device in _INTERFACES.glob("*/device")]
     permanent = [card for card in cards if _read_text(card / "addr_assign_type") == "0"]
     addresses = frozenset(filter(None, (_read_text(card / "address") for card in permanent)))
-    return ComputerMarks(str(data.resolve()), _read_text(_MACHINE_ID), addresses)
+    data = data.resolve()
+    inode = _read_inode(data / MARK_FILE)
+    return ComputerMarks(str(data), _read_text(_MACHINE_ID), addresses, inode, socket.gethostname(), _find_volume(data))
+
+
+def _read_inode(path: Path) -> int:
+    with contextlib.suppress(OSError):
+        path.touch(0o600)
+        return path.stat().st_ino
+    return 0
+
+
+def _find_volume(data: Path) -> str:
+    """Return the root of the last mount that holds the folder. See proc_pid_mountinfo(5)."""
+    mounts = [line.split()[3:5] for line in _read_text(_MOUNTS).splitlines()]
+    holding = [(root, point) for root, point in reversed(mounts) if data.is_relative_to(point)]
+    return max(holding, key=lambda mount: len(mount[1]), default=("", ""))[0]
 
 
 def _read_text(path: Path) -> str:

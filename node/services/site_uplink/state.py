@@ -49,7 +49,8 @@ class SiteState(msgspec.Struct, kw_only=True):
     - `tasks`: by their ids in the main mesh.
     - `removed`: tasks whose replication slots may still exist, by their local ids.
     - `orphans`: the `assignments` that the main mesh no longer lists, but that are kept, each with the reason.
-    - `computer`, `is_copy`: see `SyncRequest`. `marks`: those of that computer. `is_running`: it has not stopped yet.
+    - `computer`, `is_copy`, `is_restored`: see `SyncRequest`. `marks`: those of that computer.
+    - `is_running`: it has not stopped yet.
     """
 
     name: str = ""
@@ -69,6 +70,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     computer: str = ""
     marks: ComputerMarks | None = None
     is_copy: bool = False
+    is_restored: bool = False
     is_running: bool = False
 
 

@@ -87,6 +87,16 @@ def build_fenced_error(site: SiteRecord) -> Refused:
     )
 
 
+def build_cloned_error(site: SiteRecord) -> Refused:
+    return build_refusal(
+        409,
+        "site-cloned",
+        f"another computer is connected as the site {site.name}, or may only be cut off: one of the two is a clone. "
+        f"To replace the other computer, start this one with a token from `collect sites add {site.name} --replace`. "
+        "If both should run, give one of them its own name with `collect sites add`",
+    )
+
+
 class SiteDirectory:
     def __init__(self, host: ServiceHost, catalog: TaskCatalog, sightings: Sightings) -> None:
         self._host = host

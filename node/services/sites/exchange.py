@@ -5,6 +5,9 @@ from the same disk, and replaces it at once. Any other process on the same compu
 refused until the registered instance is offline. On another computer, only a data directory that was moved after the
 site had stopped is accepted: the original of a copy may only be cut off, and have records that nobody else has. If two
 nodes register one instance each, the records merge, and one is refused.
+
+A perfect clone looks like a restore or a restart until both have run at the same time. From then on, the process that
+is not registered counts as another computer. So the two never take turns, which would discard their buffers.
 """
 
 import asyncio
@@ -39,6 +42,7 @@ from node.services.sites.catalog import TaskCatalog
 from node.services.sites.directory import (
     REFUSAL_DELAY,
     SiteDirectory,
+    build_cloned_error,
     build_fenced_error,
     build_limit_error,
     build_revoked_error,
@@ -47,7 +51,7 @@ from node.services.sites.directory import (
 from node.services.sites.records import MAX_SITES, SiteRecord
 from node.services.sites.sealed_errors import unseal_errors
 from node.services.sites.settings import MAX_URLS, URLS
-from node.services.sites.sightings import Sighting, Sightings, sanitize_report
+from node.services.sites.sightings import MAX_NUMBER, Sighting, Sightings, sanitize_report
 
 MAX_ENROLL_BYTES = 1024
 MAX_DIGEST_LENGTH = 64
@@ -59,6 +63,8 @@ REPORT_BYTES_PER_SECOND = 512 << 10
 START_COST = 5.0
 START_BURST = 150.0
 """A site may register an instance every five seconds, and 30 at once. Each is written to the disks of all members."""
+MAX_CLOCK_SKEW = 5.0
+"""Seconds by which the clocks of two nodes may differ, without a restored site being taken for a clone."""
 INVITATION_SECONDS = 15.0
 """For how long a site is told of a comparison's session. The comparison repeats its invitation while it waits."""
 INVITED_INTERVAL = 0.25
@@ -166,6 +172,7 @@ class SiteExchange:
         now = time.time()
         assigned = {task.id: task for task in self._catalog.list_tasks(site)}
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
+        seen = replace(seen, instance=instance)
         if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
             for task in body.report.tasks:
                 unseal_errors(task, self._host, is_mirror=task.task in assigned and assigned[task.task].is_mirror)
@@ -187,13 +194,10 @@ class SiteExchange:
         self, site: SiteRecord, instance: str, body: SyncRequest, request: web.Request
     ) -> SiteRecord:
         """Make the instance the registered one, and return the new record. Raises Refused."""
-        is_stranger = bool(site.instance) and site.instance not in body.previous
-        if site.instance and body.computer != site.computer and (is_stranger or body.is_copy):
-            self._record_refusal(site, instance, request)
-            raise build_fenced_error(site)
-        if is_stranger and await self._is_online(site):
-            self._record_refusal(site, instance, request)
-            raise build_fenced_error(site)
+        is_stranger = bool(site.instance) and (body.is_restored or site.instance not in body.previous)
+        if refusal := await self._find_refusal(site, body, is_stranger=is_stranger):
+            self._record_refusal(site, instance, body, request)
+            raise refusal
         if wait := self._directory.usage[site.name].starts.take(START_COST, START_BURST):
             raise build_limit_error(site, "restarts too often", wait)
         taken_over = int(time.time()) if is_stranger else site.taken_over
@@ -210,6 +214,18 @@ class SiteExchange:
             await self._record_event(site, "take_over_site", request)
         return current
 
+    async def _find_refusal(self, site: SiteRecord, body: SyncRequest, *, is_stranger: bool) -> Refused | None:
+        """`is_stranger`: the process was not started from the disk of the registered instance."""
+        if site.instance and body.computer != site.computer and (is_stranger or body.is_copy):
+            return build_cloned_error(site)
+        if not is_stranger:
+            return None
+        is_online = await self._is_online(site)
+        seen = self._sightings.get(site.name, site.invitation)
+        if seen.instance == site.instance and 0 <= time.time() - seen.seen_at < body.uptime - MAX_CLOCK_SKEW:
+            return build_cloned_error(site)
+        return build_fenced_error(site) if is_online else None
+
     async def _is_online(self, site: SiteRecord) -> bool:
         """Check whether any node has recently heard of the site. A node that has just started cannot deny that."""
 
@@ -222,7 +238,7 @@ class SiteExchange:
         await self._sightings.refresh()
         return was_seen()
 
-    def _record_refusal(self, site: SiteRecord, instance: str, request: web.Request) -> None:
+    def _record_refusal(self, site: SiteRecord, instance: str, body: SyncRequest, request: web.Request) -> None:
         if instance == site.predecessor and self._late.get(site.name) != instance:
             self._late[site.name] = instance
             return
@@ -232,6 +248,7 @@ class SiteExchange:
             refused_at=time.time(),
             refused_address=request.remote or "",
             refused_instance=instance,
+            refused_records=min(max(0, sum(task.backlog.records for task in body.report.tasks)), MAX_NUMBER),
         )
         self._sightings.add(refusal)
 

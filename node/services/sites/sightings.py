@@ -41,19 +41,21 @@ log = get_logger(__name__)
 class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What was last heard of a site, since it got the token with the number `invitation`. Times are Unix seconds.
 
-    `seen_at`, `address`: its last request. `reported_at`: when `report` has arrived.
-    `refused_at`, `refused_address`, `refused_instance`: the last request of a clone.
+    `seen_at`, `address`, `instance`: its last request. `reported_at`: when `report` has arrived.
+    `refused_at`, `refused_address`, `refused_instance`: the last request of a clone. `refused_records`: its backlog.
     """
 
     name: str
     invitation: int
     seen_at: float = 0
     address: str = ""
+    instance: str = ""
     reported_at: float = 0
     report: SiteReport = msgspec.field(default_factory=SiteReport)
     refused_at: float = 0
     refused_address: str = ""
     refused_instance: str = ""
+    refused_records: int = 0
 
     def merge(self, other: "Sighting") -> "Sighting":
         if self.invitation != other.invitation:
@@ -65,6 +67,7 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             refused,
             seen_at=seen.seen_at,
             address=seen.address,
+            instance=seen.instance,
             reported_at=reported.reported_at,
             report=reported.report,
         )

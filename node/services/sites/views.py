@@ -93,16 +93,17 @@ def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"
     if now - seen.refused_at < REFUSAL_LIFE and seen.refused_instance not in (site.instance, ""):
+        kept = f", and keeps {format_count(seen.refused_records, 'undelivered record')}" if seen.refused_records else ""
         yield (
             f"a second computer with this site's identity was refused at {_format_time(seen.refused_at)}, from "
-            f"{seen.refused_address}: one of the two is a clone or a restored disk image; stop it, or add it as "
-            f"another site. If the first computer is gone, start it with a token from `collect sites add {site.name} "
-            "--replace`"
+            f"{seen.refused_address}{kept}: one of the two is a clone or a restored disk image. If the refused "
+            f"computer is the real site, start it with a token from `collect sites add {site.name} --replace`. If it "
+            "is not, stop it, or add it as another site"
         )
     if now - site.taken_over < WARNING_LIFE:
         yield (
             f"a restored disk image took over at {_format_time(site.taken_over)}; it continues from what "
-            "the sinks have, and the earlier computer is refused"
+            "the sinks have. If it is a clone, the original is refused when its link returns, and keeps its buffer"
         )
 
 

@@ -28,6 +28,8 @@ class SiteCaller:
         self.credential = site_tokens.generate_credential(self.token.name)
         self.instance, self.previous = site_tokens.generate_instance(), list[str]()
         self.computer, self.is_copy = "first", False
+        self.is_restored = False
+        self.uptime = 0.0
         self.digest, self.assignments = "", dict[str, Assignment]()
 
     async def send(self, path: str, body: Any = None, method: str = "POST") -> tuple[int, Any]:
@@ -47,6 +49,8 @@ class SiteCaller:
     async def sync(self, report: SiteReport | None = None) -> tuple[int, Any]:
         request = SyncRequest(report=report or SiteReport(), previous=self.previous, digest=self.digest)
         request.computer, request.is_copy = self.computer, self.is_copy
+        request.is_restored = self.is_restored
+        request.uptime = self.uptime
         status, body = await self.send(SYNC_PATH, request)
         if status == 200:
             answer = msgspec.convert(body, SyncAnswer)

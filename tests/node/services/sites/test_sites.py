@@ -176,9 +176,32 @@ async def test_one_of_two_clones_works_until_it_is_offline(client: AsyncClient) 
 
     third = copy.copy(second)  # it knows the registered instance
     third.instance, third.computer, third.is_copy = generate_instance(), "other", True
-    assert get_code(await third.sync()) == (409, "site-fenced")
+    assert get_code(await third.sync()) == (409, "site-cloned")
     third.is_copy = False  # it was moved after the site had stopped
     assert (await third.sync())[0] == 200
+
+
+async def test_an_identical_clone_and_its_original_never_take_turns(client: AsyncClient) -> None:
+    original = await join_site(client, "twin")
+    clone = copy.copy(original)
+    clone.instance = generate_instance()
+    clone.is_restored = True
+    assert get_code(await clone.sync()) == (409, "site-fenced")
+
+    await client.change_settings({"sites.offline_after": 0.1, "sites.interval": 0.1})
+    try:
+        await clone.sync_until(lambda _: True)
+        while (await client.get_site("twin")).state != "offline":
+            await asyncio.sleep(0.05)
+        original.uptime = 3600
+        report = SiteReport(tasks=[TaskReport(task="any", state="running", backlog=Backlog(records=40))])
+        for _ in range(2):  # the first request may have been under way
+            assert get_code(await original.sync(report)) == (409, "site-cloned")
+    finally:
+        await client.change_settings({"sites.offline_after": None, "sites.interval": None})
+    refusal, takeover = (await client.get_site("twin")).warnings
+    assert "keeps 40 undelivered records" in refusal
+    assert "took over" in takeover
 
 
 async def test_flood_is_refused_and_others_are_not(client: AsyncClient) -> None:
