@@ -110,7 +110,8 @@ def _check_own_tables(
 
     follows = plugins.registry.get_source(spec.source["plugin"]).captures_changes
     is_sql = spec.source["plugin"] == sink["plugin"] == "sql"
-    if (follows or is_sql) and writes_into_source(spec.source, sink, find_connection):
+    is_local = spec.sites is None  # the connections and files of a site are its own, whatever their names
+    if (follows or is_sql) and is_local and writes_into_source(spec.source, sink, find_connection):
         problems.add(
             pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=explain_own_tables(spec.source)
         )

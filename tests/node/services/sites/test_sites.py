@@ -204,6 +204,13 @@ async def test_an_identical_clone_and_its_original_never_take_turns(client: Asyn
     assert "took over" in takeover
 
 
+async def test_a_site_and_the_main_mesh_may_use_the_same_names(client: AsyncClient) -> None:
+    await client.add_connection("same", "sqlite:same.db")
+    table = {"plugin": "sql", "connection": "same", "table": "sales"}
+    task = await client.submit_task(build_task("namesakes", {"kind": "none"}, source=table, sink=table))
+    assert task.name == "namesakes"
+
+
 async def test_flood_is_refused_and_others_are_not(client: AsyncClient) -> None:
     loud, quiet = await join_site(client, "loud"), await join_site(client, "quiet")
     await client.change_settings({"sites.request_rate": "1/h"})
