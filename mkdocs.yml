@@ -86,6 +86,7 @@ nav:
       - Commands: commands.md
       - Python client: client.md
       - Types: types.md
+      - Structure in a migration: migration-structure.md
       - Guarantees: guarantees.md
       - node.toml: repository/node.example.toml.md
       - Change log: repository/CHANGELOG.md

@@ -96,7 +96,7 @@ async def read_definition(db: Mysql, name: TableName, known: TableDefinition | N
 
 
 async def _read_create_table(db: Mysql, name: TableName) -> str:
-    [[_, text, *_]] = await db.fetch_rows(f"SHOW CREATE TABLE {db.quote_name(*name)}")
+    _, text, *_ = (await db.fetch_definition("TABLE", db.quote_name(*name))).values()
     return re.sub(r" AUTO_INCREMENT=\d+", "", text)
 
 

@@ -34,15 +34,22 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
     return definitions
 
 
-async def _find_hidden_kinds(
-    db: Database, schema: str | None, tables: Iterable[str], *, is_mariadb: bool
-) -> dict[str, str]:
-    """Use SHOW GRANTS: unlike `information_schema`, it includes the privileges of the active roles."""
+async def read_privileges(db: Database, schema: str | None, *, is_mariadb: bool) -> dict[str, set[str]]:
+    """Return the user's privileges on each table of a database. The table "*" has those on the whole database.
+
+    It uses SHOW GRANTS: unlike `information_schema`, that includes the privileges of the active roles.
+    """
     schema = schema or _decode_text((await db.fetch_rows("SELECT DATABASE()"))[0][0]) or ""
     grants = [_decode_text(grant) for (grant,) in await db.fetch_rows("SHOW GRANTS")]
     # The catalogue of MySQL ignores the wildcards in a role's grants, and SHOW GRANTS does not say whose a grant is.
     has_wildcards = is_mariadb or all(" ON " in grant for grant in grants)
-    privileges = _collect_privileges(grants, schema, has_wildcards=has_wildcards)
+    return _collect_privileges(grants, schema, has_wildcards=has_wildcards)
+
+
+async def _find_hidden_kinds(
+    db: Database, schema: str | None, tables: Iterable[str], *, is_mariadb: bool
+) -> dict[str, str]:
+    privileges = await read_privileges(db, schema, is_mariadb=is_mariadb)
     everywhere = privileges.get("*", set())
     hidden = {}
     if not all({"TRIGGER", "ALL PRIVILEGES"} & (everywhere | privileges.get(table, set())) for table in tables):
@@ -53,7 +60,6 @@ async def _find_hidden_kinds(
 
 
 def _collect_privileges(grants: Iterable[str], schema: str, *, has_wildcards: bool) -> dict[str, set[str]]:
-    """Return the privileges on each table of a database. The table "*" has those on the whole database."""
     privileges: dict[str, set[str]] = {}
     for verb, listed, database, table in (match.groups() for match in map(_GRANT.match, grants) if match):
         pattern = _unquote_name(database)

@@ -311,6 +311,10 @@ class Mysql(ServerDatabase):
         [[self._max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
         return self
 
+    @property
+    def is_mariadb(self) -> bool:
+        return self._mariadb
+
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 
@@ -664,16 +668,29 @@ class Mysql(ServerDatabase):
         is_generated = names == [GENERATED_KEY] and self._settings.target and not self._mariadb
         return [] if is_generated and await self.fetch_rows(_GENERATES_KEYS) else names
 
+    async def fetch_definition(self, kind: str, quoted: str) -> dict[str, Any]:
+        """Return the row of SHOW CREATE, by the names of its columns. `kind`: such as TABLE.
+
+        MariaDB puts a binary default into the text as it is. If that is not UTF-8, it becomes a hexadecimal literal.
+        """
+        async with self.guard_call():
+            connection = self.connection
+            connection._use_unicode = False  # noqa: SLF001 -- the driver has this option only for a whole connection
+            try:
+                cursor = connection.cursor()
+                await cursor.execute(f"SHOW CREATE {kind} {quoted}")
+            finally:
+                connection._use_unicode = True  # noqa: SLF001
+            row = map(_decode_definition, await cursor.fetchone())
+            return dict(zip((column[0] for column in cursor.description), row, strict=True))
+
     async def show_create(self, kind: str, name: str) -> dict[str, Any]:
-        """Return the row of SHOW CREATE, by the names of its columns. It is written as without any `sql_mode`."""
+        """Do what `fetch_definition` does, but in a spelling that does not depend on the server's settings."""
         await self.execute("SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1")
         try:
-            async with self.guard_call():
-                cursor = self.connection.cursor()
-                await cursor.execute(f"SHOW CREATE {kind} {self.quote_name(name)}")
-                return dict(zip((column[0] for column in cursor.description), await cursor.fetchone(), strict=True))
+            return await self.fetch_definition(kind, self.quote_name(name))
         finally:
-            if self.is_reusable:
+            if self._is_open() and not self._interrupted:
                 await self.execute("SET sql_mode = @collect_mode")
 
     async def list_sequences(self) -> list[str]:
@@ -683,7 +700,7 @@ class Mysql(ServerDatabase):
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         try:
-            [[_, definition, *_]] = await self.fetch_rows(f"SHOW CREATE TABLE {self.quote_table(schema, name)}")
+            _, definition, *_ = (await self.fetch_definition("TABLE", self.quote_table(schema, name))).values()
         except Permanent as error:
             if error.code not in ("source-missing", "permission"):
                 raise
@@ -1099,6 +1116,20 @@ def _get_max_length(field: Any) -> int | None:
     if field.type_code in (FieldType.VAR_STRING, FieldType.STRING):
         return int(field.length) // (1 if field.charsetnr == BINARY_CHARSET else UTF8_CHAR_BYTES)
     return None
+
+
+def _decode_definition(value: Any) -> Any:
+    def spell_bytes(match: re.Match[bytes]) -> bytes:
+        literal = match[1] or b""
+        if literal.decode(errors="ignore").encode() == literal:
+            return match[0]
+        escapes = {b"\\0": b"\0", b"\\n": b"\n", b"\\r": b"\r", b"\\\\": b"\\", b"''": b"'"}
+        plain = re.sub(rb"''|\\[0nr\\]", lambda escape: escapes[escape[0]], literal)
+        return b"DEFAULT 0x" + plain.hex().encode()
+
+    if not isinstance(value, bytes):
+        return value
+    return re.sub(rb"(?s)DEFAULT '((?:[^'\\]|''|\\.)*)'", spell_bytes, value).decode(errors="replace")
 
 
 def _get_error_number(error: BaseException | None) -> int:

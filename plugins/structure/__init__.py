@@ -13,6 +13,14 @@
 
     prepared         the route for a sink that has the application's tables
     same_postgresql  the route from PostgreSQL to PostgreSQL; `pg_dump` runs that program
+    same_mysql       the route from MySQL to MySQL
+    translation      the route from MySQL or SQLite to PostgreSQL
+    source_tables    chooses its types
+    expressions      translates its defaults, checks and other expressions
+
+    parsing          parses CREATE TABLE of MySQL and SQLite, from the `tokens` of their SQL
+    programs         reads their views, triggers, routines and events
+    quoting          writes names and texts for PostgreSQL
 
 May import `plugins.sql`, `plugins.sql.reading`, the dialects, and the modules directly below `plugins`.
 """

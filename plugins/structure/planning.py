@@ -10,7 +10,9 @@ from plugins.sqlite.dialect import Sqlite
 from plugins.structure.inventory import Inventory, is_own_table, take_inventory
 from plugins.structure.plan import Finding, StructurePlan
 from plugins.structure.prepared import match_names, plan_prepared
+from plugins.structure.same_mysql import plan_same_mysql
 from plugins.structure.same_postgresql import plan_same_postgresql
+from plugins.structure.translation import plan_translation
 from plugins.table_names import ALL_SCHEMAS
 
 _ORDER = ("obstacle", "loss", "note")
@@ -52,7 +54,9 @@ async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[
 async def _plan_new_tables(source: Database, sink: Database, inventory: Inventory) -> StructurePlan:
     if isinstance(source, Postgresql):
         return await plan_same_postgresql(source, sink, inventory)
-    raise Permanent("the sink has none of the source's tables; let the application create them first", code="options")
+    if isinstance(source, Mysql) and isinstance(sink, Mysql):
+        return await plan_same_mysql(source, sink, inventory)
+    return await plan_translation(source, sink, inventory)
 
 
 async def _list_sink_tables(sink: Database) -> list[str]:

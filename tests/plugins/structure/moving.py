@@ -26,7 +26,7 @@ def create_owned_database(server: str) -> ScratchDatabase:
 
 async def connect(place: str | Path, target: str = "") -> Database:
     if isinstance(place, Path):
-        settings = ConnectionSettings(url=parse_database_url(f"sqlite:{place.name}"), file=place)
+        settings = ConnectionSettings(url=parse_database_url(f"sqlite:{place.name}"), file=place, target=target)
     else:
         settings = ConnectionSettings(url=parse_database_url(place), target=target)
     return await settings.create_database().connect()

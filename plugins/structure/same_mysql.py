@@ -1,0 +1,245 @@
+"""The route from MySQL or MariaDB to an empty one. SHOW CREATE writes the statements, and we put them in phases."""
+
+import graphlib
+import itertools
+import re
+from collections.abc import Collection, Iterator, Sequence
+
+from collect_node.plugin import Permanent
+from plugins.mysql.definitions import read_privileges
+from plugins.mysql.dialect import SNAPSHOT_ENGINES, Mysql
+from plugins.structure.catalog import read_catalog
+from plugins.structure.inventory import Inventory
+from plugins.structure.parsing import ParsedTable, parse_table
+from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.programs import Program, find_hidden_objects, read_programs
+from plugins.structure.sequences import read_table_counters
+from plugins.structure.tokens import split_tokens, walk_tokens
+
+_SETTINGS = "sql_mode = 'NO_ENGINE_SUBSTITUTION', foreign_key_checks = 0, lock_wait_timeout = 86400"
+"""Without the checks a foreign key is added at once, and the rows arrive as the source has them."""
+_PHASES: dict[str, Phase] = {"trigger": "cutover", "event": "finish"}
+_PRIVILEGES = {
+    "table": ("CREATE", "ALTER", "DROP", "INDEX", "SELECT", "INSERT", "UPDATE", "DELETE"),
+    "view": ("CREATE VIEW",),
+    "trigger": ("TRIGGER",),
+    "function": ("CREATE ROUTINE",),
+    "procedure": ("CREATE ROUTINE",),
+    "event": ("EVENT",),
+}
+_COLLATION = re.compile(r"(?<=COLLATE[ =])\w+|(?<=collation_connection = ')\w+")
+_ENGINE = re.compile(r"^ ENGINE=(\w+)")
+_OTHER_ENGINES_OPTIONS = re.compile(r" (ROW_FORMAT=(FIXED|PAGE)|PAGE_CHECKSUM=\d|TRANSACTIONAL=\d)")
+
+
+async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> StructurePlan:
+    """Plan the structure of one database."""
+    planner = _Planner(source, sink, inventory)
+    await planner.read_servers()
+    for name in await source.list_sequences():
+        planner.add_sequence(name, (await source.show_create("SEQUENCE", name))["Create Table"])
+    for name in inventory.tables:
+        await planner.add_table(name)
+    planner.add_programs(await read_programs(source, inventory))
+    plan = planner.plan
+    counted = await read_table_counters(source)
+    plan.sequences += [SequencePair(source_table=name, sink_table=name) for name in counted if name in inventory.tables]
+    lost = {(finding.kind, finding.subject) for finding in plan.findings if finding.severity != "note"}
+    plan.expected = [
+        entry
+        for entry in await read_catalog(source)
+        if entry.table not in inventory.left_out and not lost & {(entry.kind, entry.subject), (entry.kind, entry.name)}
+    ]
+    plan.findings += await find_hidden_objects(source, inventory)
+    plan.findings += await _check_privileges(sink, {statement.kind for statement in plan.statements})
+    message = "grants are not copied, and the sink's user becomes the definer of views, routines and triggers"
+    plan.findings.append(Finding("note", "grants", "", message, "grant other users what they need"))
+    return plan
+
+
+class _Planner:
+    def __init__(self, source: Mysql, sink: Mysql, inventory: Inventory) -> None:
+        self._source = source
+        self._sink = sink
+        self._inventory = inventory
+        self._settings = _SETTINGS
+        self._collations = set[str]()
+        self._database = ""
+        self._is_renamed = False
+        self._is_same_version = False
+        self.plan = StructurePlan(
+            route="same engine", tables=[inventory.pair_table(name, name) for name in inventory.tables]
+        )
+
+    async def read_servers(self) -> None:
+        question = "SELECT DATABASE(), @@version, @@collation_database, @@explicit_defaults_for_timestamp"
+        [[self._database, version, collation, _]] = await self._source.fetch_rows(question)
+        [[sink_database, sink_version, sink_collation, is_explicit]] = await self._sink.fetch_rows(question)
+        self._is_renamed = sink_database != self._database
+        self._is_same_version = sink_version == version
+        self._collations = {row[0] for row in await self._sink.fetch_rows("SHOW COLLATION")}
+        if not int(is_explicit):  # the server would add defaults of its own
+            self._settings += ", explicit_defaults_for_timestamp = 1"
+        if collation != sink_collation:
+            message = f"tables that are created later get the collation {sink_collation}, not {collation}"
+            self._add_note("collation", "", message, "change it with ALTER DATABASE")
+
+    def _add_note(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
+        if (note := Finding("note", kind, subject, message, remedy)) not in self.plan.findings:
+            self.plan.findings.append(note)
+
+    def _add_statement(self, phase: Phase, kind: str, subject: str, sql: str) -> None:
+        self.plan.statements.append(DdlStatement(phase, kind, subject, sql, self._settings))
+
+    def _replace_collations(self, sql: str) -> str:
+        return _COLLATION.sub(lambda match: self._choose_collation(match[0]), sql)
+
+    def _choose_collation(self, name: str) -> str:
+        """MySQL and MariaDB each lack the newest collations of the other."""
+        charset, _, rest = name.partition("_")
+        spellings = {name, name.replace("utf8_", "utf8mb3_"), name.replace("utf8mb3_", "utf8_"), rest}
+        if spellings & self._collations or not re.search("0900|uca1400|nopad", name):
+            return name
+        endings = ("0900_ai_ci", "unicode_520_ci", "general_ci") if name.endswith("_ci") else ("0900_bin", "nopad_bin")
+        other = next(
+            (f"{charset}_{end}" for end in endings if f"{charset}_{end}" in self._collations), f"{charset}_bin"
+        )
+        self._add_note("collation", name, f"the sink lacks this collation, and uses {other} in its place")
+        return other
+
+    def add_sequence(self, name: str, sql: str) -> None:
+        if not self._sink.is_mariadb:
+            self.plan.findings.append(Finding("loss", "table", name, "MySQL has no sequences", definition=sql))
+            return
+        quoted = self._sink.quote_name(name)
+        self._add_statement("tables", "sequence", name, sql)
+        self.plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=quoted))
+
+    async def add_table(self, name: str) -> None:
+        quoted = self._sink.quote_name(name)
+        sql = self._inventory.definitions[name].replace(f"nextval({self._sink.quote_name(self._database)}.", "nextval(")
+        table = parse_table(self._replace_collations(sql), is_mysql=True)
+        late = self._add_indexes(name, table)
+        for key in table.foreign_keys:
+            late.append(key.text)
+            subject = f"{name}.{key.name}"
+            statement = f"ALTER TABLE {quoted} ADD {key.text}"
+            if key.database or key.parent in self._inventory.left_out:
+                message = f"it refers to {'.'.join(filter(None, (key.database, key.parent)))}, which is not migrated"
+                remedy = "add it yourself when the sink has that table"
+                self.plan.findings.append(Finding("loss", "foreign-key", subject, message, remedy, statement))
+            else:
+                self._add_statement("cutover", "foreign-key", subject, statement)
+        body = ",\n  ".join(item for item in table.items if item not in late)
+        self._add_statement("tables", "table", name, f"{table.head}(\n  {body}\n){self._choose_options(name, table)}")
+        if not self._is_same_version:
+            await self._try_columns(name, body)
+
+    def _add_indexes(self, name: str, table: ParsedTable) -> list[str]:
+        """Build the indexes after the load that neither identify rows nor serve AUTO_INCREMENT. Returns their texts."""
+        counters = {column.name for column in table.columns if column.is_counter}
+        late = [index for index in table.indexes if index.kind in ("plain", "special")]
+        if counters & {index.parts[0].tokens[0].value for index in late}:
+            late = [index for index in late if index.kind == "special"]
+        together = [index for index in late if index.kind == "plain"]
+        for group in filter(None, (together, *([index] for index in late if index.kind == "special"))):
+            additions = ", ".join(f"ADD {index.text}" for index in group)
+            sql = f"ALTER TABLE {self._sink.quote_name(name)} {additions}"
+            self._add_statement("indexes", "index", f"{name}.{group[0].name}", sql)
+        return [index.text for index in late]
+
+    def _choose_options(self, name: str, table: ParsedTable) -> str:
+        engine = _ENGINE.match(table.options)
+        if engine is None or engine[1].lower() in SNAPSHOT_ENGINES:
+            return table.options
+        self._add_note("engine", name, f"its engine becomes InnoDB instead of {engine[1]}, which has no transactions")
+        options = re.sub(rf"\bENGINE( ?= ?){engine[1]}\b", r"ENGINE\1InnoDB", table.options)
+        return _OTHER_ENGINES_OPTIONS.sub("", options)
+
+    async def _try_columns(self, name: str, body: str) -> None:
+        """MySQL cannot roll DDL back, but a temporary table shows whether it knows the types and functions."""
+        sink = self._sink
+        if re.search(r"nextval\(|PERIOD FOR|USING HASH", body):  # temporary tables cannot have these
+            return
+        await sink.execute("SET @collect_mode = @@sql_mode, sql_mode = ''")
+        try:
+            await sink.execute(f"CREATE TEMPORARY TABLE _collect_trial ({body}) CHARACTER SET latin1")
+            await sink.execute("DROP TEMPORARY TABLE _collect_trial")
+        except Permanent as error:
+            if error.code == "query" and "Invalid default" not in str(error):  # that depends on the character set
+                message = f"the sink refuses this table: {str(error).removeprefix(f'{sink.label}: ')}"
+                remedy = f"create the application's tables in the sink yourself, or {LEAVE_OUT}"
+                self.plan.findings.append(Finding("obstacle", "table", name, message, remedy))
+        await sink.execute("SET sql_mode = @collect_mode")
+
+    def add_programs(self, programs: Sequence[Program]) -> None:
+        """The server checks only views for what they use, so they come last and in their order."""
+        views = {program.name: program for program in programs if program.kind == "view"}
+        used = {program: _list_names(program.sql) for program in programs}
+        order = graphlib.TopologicalSorter(
+            {name: _list_sources(view.sql) & views.keys() for name, view in views.items()}
+        )
+        known = {*self._inventory.tables, *(program.name for program in programs)}
+        missing = {*self._inventory.left_out}
+        for program in (*(other for other in programs if other.kind != "view"), *map(views.get, order.static_order())):
+            assert program is not None
+            if problem := self._explain_omission(program, used[program], known, missing):
+                if program.kind in ("view", "function"):
+                    missing.add(program.name)
+                self.plan.findings.append(Finding("loss", program.kind, program.name, *problem, program.sql))
+                continue
+            settings = f"{self._settings}, {self._replace_collations(program.settings)}"
+            if not self._sink.is_mariadb:  # MySQL 8 has dropped this mode, which is a default of the others
+                settings = re.sub(r"NO_AUTO_CREATE_USER,|,?NO_AUTO_CREATE_USER", "", settings)
+            phase = _PHASES.get(program.kind, "tables")
+            self.plan.statements.append(DdlStatement(phase, program.kind, program.name, program.sql, settings))
+
+    def _explain_omission(
+        self, program: Program, words: Sequence[str], known: Collection[str], missing: set[str]
+    ) -> tuple[str, str] | None:
+        """Return why a program is not created, and the remedy."""
+        if not program.sql:
+            return "the user may not read its definition", "connect as its definer, or as a user who may read it"
+        calls = {word for word, after in itertools.pairwise(words) if after == "("}
+        if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else {*words}):
+            return f"it uses {min(lacking)}, which is not migrated", "create it yourself when the sink has that"
+        triples = zip(words, words[1:], words[2:], strict=False)
+        if self._is_renamed and any(
+            first == self._database and dot == "." and name in known for first, dot, name in triples
+        ):
+            return f"it names the database {self._database}", "create it yourself with the name of the new database"
+        return None
+
+
+def _list_names(sql: str) -> list[str]:
+    """List the names, words and symbols of a statement."""
+    return [token.value for token in walk_tokens(split_tokens(sql, is_mysql=True)) if token.kind != "text"]
+
+
+def _list_sources(view: str) -> set[str]:
+    """List the tables and views that a view reads. The server writes each after FROM or JOIN."""
+    words = [word for word in _list_names(view) if word != "("]
+    return {name for word, name in itertools.pairwise(words) if word.lower() in ("from", "join", "straight_join")}
+
+
+async def _check_privileges(sink: Mysql, kinds: set[str]) -> list[Finding]:
+    held = (await read_privileges(sink, None, is_mariadb=sink.is_mariadb)).get("*", set())
+    findings = []
+    if "ALL PRIVILEGES" not in held and (lacking := sorted({*_list_needed_privileges(sink, kinds)} - held)):
+        remedy = f"grant {', '.join(lacking)} on the database to the sink's user"
+        findings.append(Finding("obstacle", "privileges", "", "the sink's user may not create everything", remedy))
+    [[is_restricted]] = await sink.fetch_rows("SELECT @@log_bin AND NOT @@log_bin_trust_function_creators")
+    grants = [str(grant) for (grant,) in await sink.fetch_rows("SHOW GRANTS")]
+    is_super = any(re.search(r"\b(SUPER|ALL PRIVILEGES)\b.* ON \*\.\* ", grant) for grant in grants)
+    if is_restricted and not is_super and kinds & {"trigger", "function"}:
+        message = "the sink has a binary log, and so lets only a superuser create triggers and functions"
+        remedy = "set log_bin_trust_function_creators = 1 on the sink's server"
+        findings.append(Finding("obstacle", "privileges", "triggers", message, remedy))
+    return findings
+
+
+def _list_needed_privileges(sink: Mysql, kinds: set[str]) -> Iterator[str]:
+    for kind in kinds:
+        yield from _PRIVILEGES.get(kind, ())
+    if "foreign-key" in kinds and not sink.is_mariadb:
+        yield "REFERENCES"

@@ -1,0 +1,207 @@
+"""Reads the tables of MySQL or SQLite for a translation, and chooses the type of each column in PostgreSQL.
+
+The types are those that a copy would choose, also by looking at the values. They differ only where an application
+needs more than a reader: an identity must be an integer, and both ends of a foreign key must have the same type.
+"""
+# ruff: noqa: S608 -- identifiers are quoted
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Type, types
+from collect_node.plugin.values import ZERO_DATE
+from plugins.mysql.dialect import Mysql
+from plugins.postgresql import types as postgresql_types
+from plugins.sql.database import TIME_KINDS, Column, Database, TableSchema
+from plugins.sql.reading.probing import probe_fields
+from plugins.sql.reading.relation import build_relation
+from plugins.sqlite.virtual_tables import parse_virtual_table
+from plugins.structure.inventory import Inventory
+from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedTable, parse_index, parse_table
+from plugins.structure.plan import Finding
+from plugins.structure.row_checks import Reference, check_values
+from plugins.structure.tokens import walk_tokens
+
+_BIGINT = Type("int64")
+
+
+@dataclasses.dataclass
+class SourceColumn:
+    """`target`: the column in PostgreSQL. `stored_members`: the values in an ENUM column, if some are not declared."""
+
+    described: Column
+    parsed: ParsedField
+    target: Field
+    stored_members: Sequence[str] = ()
+
+    @property
+    def name(self) -> str:
+        return self.described.name
+
+    @property
+    def has_zero_default(self) -> bool:
+        tokens = walk_tokens(self.parsed.default.tokens) if self.parsed.default else ()
+        return self.target.type.kind in TIME_KINDS and any(ZERO_DATE.fullmatch(token.value) for token in tokens)
+
+    def change_type(self, new: Type) -> None:
+        self.target = postgresql_types.choose_column(Field(self.name, new, self.target.nullable))
+
+
+@dataclasses.dataclass
+class SourceTable:
+    """`columns`: by their names in lower case, as both engines find them. `key`: the columns of the primary key."""
+
+    name: str
+    parsed: ParsedTable
+    columns: dict[str, SourceColumn]
+    key: tuple[str, ...]
+
+
+class SourceTables:
+    """All tables of a source. `findings`: what reading them has found."""
+
+    def __init__(self, source: Database, inventory: Inventory) -> None:
+        self._source = source
+        self._inventory = inventory
+        self.tables = dict[str, SourceTable]()
+        self.findings = list[Finding]()
+
+    async def read(self, sink: Database) -> None:
+        """Read the definitions, and search the rows."""
+        parsed = await self._parse_definitions()
+        for name, described in self._inventory.tables.items():
+            self.tables[name] = await self._read_table(name, described, parsed[name])
+        await self._match_key_types()
+        for table in self.tables.values():
+            await self._check_rows(sink, table)
+            if isinstance(self._source, Mysql):
+                await self._read_hidden_texts(table)
+
+    def resolve_reference(self, table: SourceTable, key: ParsedForeignKey) -> Reference | None:
+        """Return a foreign key with the exact names. None: its parent or one of the columns is not migrated."""
+        alike = (other for name, other in self.tables.items() if name.lower() == key.parent.lower())
+        parent = None if key.database else self.tables.get(key.parent) or next(alike, None)
+        if parent is None or key.parent in self._inventory.left_out:
+            return None
+        columns = _resolve_columns(table, key.columns)
+        referenced = _resolve_columns(parent, key.referenced or parent.key)
+        is_whole = len(columns) == len(referenced) == len(key.columns)
+        return Reference(table.name, (*columns,), parent.name, (*referenced,)) if is_whole else None
+
+    async def _parse_definitions(self) -> Mapping[str, ParsedTable]:
+        if isinstance(self._source, Mysql):
+            return {name: parse_table(sql, is_mysql=True) for name, sql in self._inventory.definitions.items()}
+        parsed = dict[str, ParsedTable]()
+        for kind, name, table, sql in await self._source.fetch_rows(
+            "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY type DESC, rowid"
+        ):
+            if table not in self._inventory.tables:
+                continue
+            if kind == "index":
+                parsed[table].indexes.append(parse_index(name, sql))
+            elif kind == "table" and (virtual := parse_virtual_table(name, sql)):
+                parsed[name] = ParsedTable()
+                message = f"its rows arrive in an ordinary table, without the index of the module {virtual.module}"
+                remedy = "leave the table out, and build the index in PostgreSQL's own way"
+                self.findings.append(Finding("loss", "virtual-table", name, message, remedy, sql))
+            elif kind == "table":
+                parsed[name] = parse_table(sql, is_mysql=False)
+        return parsed
+
+    async def _read_table(self, name: str, described: TableSchema, parsed: ParsedTable) -> SourceTable:
+        source = self._source
+        relation = build_relation(source, (None, name), described, (), children=True)
+        probed = {field.name: field for field in (await probe_fields(source, relation, is_final=False)).fields}
+        definitions = {column.name: column for column in parsed.columns}
+        table = SourceTable(name, parsed, {}, described.primary_key)
+        for own in described.columns.values():
+            field = probed.get(own.name, own.field)
+            if own.value_type.kind == "decimal" and field.type.kind in ("int64", "float64"):
+                field = replace(field, type=types.DECIMAL)  # the application may write other numbers later
+            target = Field(own.name, field.type, own.nullable and own.name not in table.key)
+            definition = definitions.get(own.name) or ParsedField(own.name)
+            definition.is_counter |= bool(source.rowid_column) and own.key_type == source.rowid_column
+            column = SourceColumn(own, definition, postgresql_types.choose_column(target))
+            table.columns[own.name.lower()] = column
+            default = definition.default.text.strip("'") if definition.default else "0"
+            is_number = definition.is_counter or (default.lstrip("-").isdigit() and default not in ("0", "1"))
+            if field.type.kind == "boolean" and is_number:
+                column.change_type(Type("int16"))
+            declared = postgresql_types.choose_column(own.field).native
+            if declared and column.target.native and column.target.native != declared:
+                message = f"it is declared as {own.declaration}, but its values need {column.target.native[1]}"
+                self.findings.append(Finding("note", "type", f"{name}.{own.name}", message))
+        return table
+
+    def _list_linked_columns(self) -> Iterator[tuple[SourceColumn, SourceColumn]]:
+        for table in self.tables.values():
+            for key in filter(None, (self.resolve_reference(table, key) for key in table.parsed.foreign_keys)):
+                for name, referenced in zip(key.columns, key.referenced, strict=True):
+                    yield table.columns[name.lower()], self.tables[key.parent].columns[referenced.lower()]
+
+    async def _match_key_types(self) -> None:
+        for table in self.tables.values():
+            for column in table.columns.values():
+                if column.parsed.is_counter and column.described.value_type.kind == "uint64":
+                    quoted = self._source.quote_name(table.name)
+                    [[highest]] = await self._source.fetch_rows(f"SELECT max({column.described.quoted}) FROM {quoted}")
+                    if (highest or 0) < 2**63 - 1:
+                        column.change_type(_BIGINT)
+        links = [*self._list_linked_columns()]
+        while changes := [(child, parent) for child, parent in links if _takes_parent_type(child, parent)]:
+            for child, parent in changes:
+                child.change_type(parent.target.type)
+        for table in self.tables.values():
+            for column in table.columns.values():
+                if column.target.type == types.NULL:
+                    column.change_type(types.TEXT)
+
+    async def _read_hidden_texts(self, table: SourceTable) -> None:
+        """SHOW CREATE writes an emoji as "?". An ENUM column has '' where a lenient server was given another value."""
+        source = self._source
+        quoted = source.quote_name(table.name)
+        for column in table.columns.values():
+            name = column.described.quoted
+            declaration = column.described.declaration
+            if declaration.startswith("enum("):
+                where = "" if "?" in declaration else f"WHERE {name} = 0 LIMIT 1"
+                rows = await source.fetch_rows(f"SELECT DISTINCT {name} FROM {quoted} {where}")
+                column.stored_members = sorted(value for (value,) in rows if isinstance(value, str))
+            default = column.parsed.default
+            if default and default.tokens[0].kind == "text" and "?" in default.text and "utf8mb4" in declaration:
+                statement = f"SELECT DEFAULT({name}) FROM (SELECT 1) AS _collect LEFT JOIN {quoted} ON true LIMIT 1"
+                [[value]] = await source.fetch_rows(statement)
+                if isinstance(value, str):
+                    column.parsed.default = default._replace(tokens=[default.tokens[0]._replace(value=value)])
+
+    async def _check_rows(self, sink: Database, table: SourceTable) -> None:
+        """A column with zero dates must allow NULL in their place, unless it is part of the primary key."""
+        targets = []
+        for column in table.columns.values():
+            may_be_zero = column.target.type.kind in TIME_KINDS and column.name not in table.key
+            targets.append((column.described, replace(column.target, nullable=column.target.nullable or may_be_zero)))
+        findings = await check_values(self._source, sink, table.name, targets)
+        self.findings += findings
+        with_rows = {finding.subject for finding in findings if finding.kind == "zero-date"}
+        for column in table.columns.values():
+            subject = f"{table.name}.{column.name}"
+            if column.has_zero_default and subject not in with_rows:
+                message = "its default is a zero date, which PostgreSQL cannot hold"
+                remedy = "change the default in the source, or accept that the column has none and allows NULL"
+                self.findings.append(Finding("loss", "zero-date", subject, message, remedy))
+            if (column.has_zero_default or subject in with_rows) and column.name not in table.key:
+                column.target = replace(column.target, nullable=True)
+
+
+def _resolve_columns(table: SourceTable, names: Iterable[str]) -> list[str]:
+    return [table.columns[name.lower()].name for name in names if name.lower() in table.columns]
+
+
+def _takes_parent_type(child: SourceColumn, parent: SourceColumn) -> bool:
+    own = child.target.type
+    other = parent.target.type
+    is_unsigned = own.kind == "decimal" and child.described.value_type.kind == "uint64" and other == _BIGINT
+    is_flag = own.kind == "boolean" and other.kind in types.INTEGER_RANGES
+    return is_unsigned or is_flag or own == types.NULL != other

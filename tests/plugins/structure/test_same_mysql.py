@@ -1,0 +1,110 @@
+"""From MySQL to an empty MySQL, with SHOW CREATE as the judge."""
+
+import re
+import subprocess
+
+import pytest
+
+from plugins.sql.url import parse_database_url
+from plugins.structure.plan import PHASES
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.structure.moving import Move
+from tests.servers import find_program
+
+APPLICATION = r"""
+CREATE TABLE shops (
+  id bigint unsigned AUTO_INCREMENT PRIMARY KEY, name varchar(20) DEFAULT 'a,\n(b' COMMENT 'KEY `x`', about text,
+  magic varbinary(4) DEFAULT 0xff00fe, opened datetime NOT NULL DEFAULT '0000-00-00 00:00:00',
+  UNIQUE (name), KEY by_about (about(9)), KEY by_day (opened DESC), FULLTEXT KEY words (about)) CHARSET utf8mb4;
+CREATE TABLE sales (
+  day date, id int AUTO_INCREMENT, shop bigint unsigned, total int CHECK (total > 0), PRIMARY KEY (day, id), KEY (id),
+  CONSTRAINT sold FOREIGN KEY (shop) REFERENCES shops (id) ON DELETE CASCADE);
+CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2;
+CREATE FUNCTION twice(n int) RETURNS int DETERMINISTIC RETURN n * 2;
+CREATE VIEW z_totals AS SELECT twice(total) AS a_sum FROM sales JOIN shops ON shop = shops.id;
+CREATE VIEW a_sum AS SELECT sum(a_sum) AS total FROM z_totals;
+CREATE EVENT nightly ON SCHEDULE EVERY 1 DAY STARTS '2037-01-01' DO DELETE FROM parts;
+CREATE TRIGGER z_first BEFORE INSERT ON sales FOR EACH ROW SET NEW.total = NEW.total + 1;
+CREATE TRIGGER a_second BEFORE INSERT ON sales FOR EACH ROW SET NEW.total = NEW.total * 10;
+SET sql_mode = 'PIPES_AS_CONCAT';
+CREATE PROCEDURE greet() BEGIN SELECT 'a' || '%s;'; END"""
+OBJECTS = (
+    "TABLE shops", "TABLE sales", "TABLE parts", "FUNCTION twice", "VIEW z_totals", "VIEW a_sum", "EVENT nightly",
+    "TRIGGER z_first", "TRIGGER a_second", "PROCEDURE greet",
+)  # fmt: skip
+
+
+def show_objects(db: ScratchDatabase) -> list[bytes]:
+    """What the server's own client prints, without counters and the times when triggers were created."""
+    url = parse_database_url(db.url)
+    client = [find_program("mariadb"), "--no-defaults", f"--host={url.host}", f"--port={url.port}", "-uroot", db.name]
+    script = ";".join(f"SHOW CREATE {name}" for name in OBJECTS)
+    shown = subprocess.run([*client, "-e", script], check=True, capture_output=True).stdout
+    return re.sub(rb" AUTO_INCREMENT=\d+|\t[\d-]{10} [\d:.]+", b"", shown).splitlines()
+
+
+def prepare_move(source_server: str, sink_server: str, script: str) -> tuple[ScratchDatabase, ScratchDatabase, Move]:
+    source = ScratchDatabase(source_server)
+    sink = ScratchDatabase(sink_server)
+    source.run("SET sql_mode = ''", *re.split(r";\s+(?=CREATE|SET|DO)", script))
+    return source, sink, Move(source.url, sink.url)
+
+
+@pytest.mark.parametrize("server", ["mariadb", "mysql8"])
+async def test_the_schema_arrives_whole(server: str, request: pytest.FixtureRequest) -> None:
+    url = request.getfixturevalue(server)
+    source, sink, move = prepare_move(url, url, APPLICATION)
+    assert (await move.make_plan()).list_open_findings([]) == []
+    await move.build(PHASES[:1])
+    sink.run("INSERT INTO sales VALUES ('2020-01-01', 1, 404, 1)")
+    source.run("SET sql_mode = ''", "ANALYZE TABLE shops", "ALTER TABLE shops AUTO_INCREMENT = 90")
+    await move.build(PHASES[1:])
+    assert await move.check() == []
+    assert show_objects(sink) == show_objects(source)
+    sink.run("INSERT INTO shops (opened) VALUES (now())", "INSERT INTO sales VALUES ('2020-01-02', NULL, 90, 1)")
+    assert [row["total"] for row in sink.read_table("sales")] == [1, 20]
+
+    sink.run("DROP TRIGGER z_first", "ALTER TABLE sales DROP FOREIGN KEY sold")
+    source.run("SET sql_mode = ''", "ALTER TABLE shops AUTO_INCREMENT = 99")
+    assert await move.check() == ["foreign-key:sales.sold", "sequence:shops", "trigger:sales.z_first"]
+
+    move.sink = ScratchDatabase(url).url
+    await move.make_plan("shops")
+    assert move.list_names("loss") == ["foreign-key:sales.sold", "view:a_sum", "view:z_totals"]
+
+
+async def test_mariadb_gets_its_own_collations_and_transactions(mysql8: str, mariadb: str) -> None:
+    script = "CREATE TABLE words (word varchar(9) PRIMARY KEY, n int CHECK (n > 0)) ENGINE MyISAM ROW_FORMAT FIXED"
+    _, sink, move = prepare_move(mysql8, mariadb, script)
+    assert (await move.make_plan()).list_open_findings([]) == []
+    assert "engine:words" in move.list_names("note")
+    await move.build()
+    assert await move.check() == []
+    with pytest.raises(Exception, match="Duplicate"):
+        sink.run("INSERT INTO words (word) VALUES ('a'), ('A')")
+
+
+async def test_missing_privileges_and_types_are_named(mariadb: str, mysql8: str) -> None:
+    source, sink, move = prepare_move(
+        mariadb,
+        mysql8,
+        """CREATE TABLE hosts (address inet6); CREATE TABLE notes (id int);
+        CREATE TRIGGER stamp BEFORE INSERT ON notes FOR EACH ROW SET NEW.id = 1""",
+    )
+    for db, privileges in (source, "SELECT, TRIGGER"), (sink, "CREATE, CREATE TEMPORARY TABLES, SELECT"):
+        db.run(*(f"CREATE USER {db.name}@'{host}'" for host in ("%", "localhost")))
+        db.run(f"GRANT {privileges} ON {db.name}.* TO {db.name}@'%', {db.name}@localhost")
+    move = Move(*(db.url.replace("root@", f"{db.name}@") for db in (source, sink)))
+    await move.make_plan()
+    assert move.list_names("obstacle") == ["privileges", "privileges:triggers", "table:hosts"]
+    assert move.list_names("loss") == ["hidden:routines"]
+
+
+async def test_sequences_of_mariadb_continue(mariadb: str) -> None:
+    script = "CREATE SEQUENCE ids NOCACHE; CREATE TABLE notes (id int DEFAULT nextval(ids)); DO setval(ids, 40)"
+    source, sink, move = prepare_move(mariadb, mariadb, script)
+    await move.make_plan()
+    await move.build()
+    assert await move.check() == []
+    assert sink.fetch_rows("INSERT INTO notes () VALUES () RETURNING id") == [{"id": 41}]
+    assert source.fetch_rows("SELECT nextval(ids) AS id") == [{"id": 41}]
