@@ -134,7 +134,7 @@ class CopyProcess:
         """Wait for the end of the child, and return its result. `remedy`: what to do after a timeout."""
         is_in_time = self._has_ended.wait(self.compute_time_left())
         self.close()
-        result = _parse_result(*self._output, self._child.returncode or 0)
+        result = parse_result(*self._output, self._child.returncode or 0)
         if not is_in_time and result.state != "succeeded":
             result.error = CopyFailure(code="timeout", message=f"stopped after {self._timeout:g} s; {remedy}")
         return result
@@ -159,7 +159,7 @@ class CopyProcess:
         self._arguments.close()
 
 
-def _parse_result(output: bytes, errors: bytes | None, code: int) -> CopyResult:
+def parse_result(output: bytes, errors: bytes | None, code: int) -> CopyResult:
     """Decode what the command has printed. It prints no result for `--save`, for wrong usage, or if it is killed."""
     with contextlib.suppress(msgspec.DecodeError):
         return msgspec.json.decode(output, type=CopyResult)

@@ -12,6 +12,7 @@ OVERVIEW = {
         "logs": "Show what happened to a task: runs, errors and warnings.",
         "why": "Explain why a task is not making progress.",
         "diff": "Compare the source of a task with its sink, and repair rows.",
+        "migrate": "Move an application's database, and prove the result.",
         "top": "Watch nodes and tasks live in the terminal.",
         "open": "Open the web page of the mesh in your browser.",
     },
@@ -55,6 +56,7 @@ COMMANDS = {
     "logs": "tasks.logs:show_logs",
     "why": "tasks.show:explain_task",
     "diff": "diff.command:compare_task",
+    "migrate": "migrate.command:migrate_database",
     "top": "cluster.mesh:watch_meshes",
     "open": "access.login:open_page",
     "task apply": "tasks.change:apply_files",
@@ -163,7 +165,7 @@ EFFECTS = {
     ),
     "destroys": (
         "copy", "submit", "run", "diff", "task apply", "task delete", "task errors", "task erase", "state reset",
-        "task retry", "sites add", "sites label", "sites revoke", "tenant delete", "connections add",
+        "task retry", "sites add", "sites label", "sites revoke", "tenant delete", "connections add", "migrate",
     ),
 }  # fmt: skip
 """What each command can do to collected data. A command that `destroys` asks first, and takes --yes.

@@ -106,6 +106,15 @@ class PostgresqlChangesOptions(SqlChangesOptions):
             "collect",
         ),
     ] = ""
+    slot: Annotated[
+        str,
+        about(
+            "The name of the replication slot, and of the task's own publication. No other task may use it. By "
+            "default it is derived from the task.",
+            "collect_shop",
+            pattern=r"^[a-z0-9_]{0,63}$",
+        ),
+    ] = ""
     temporary_slot: Annotated[
         bool,
         about(
@@ -133,7 +142,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     defining_options = frozenset({
         "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "publication", "temporary_slot",
-        "path", "engine",
+        "slot", "path", "engine",
     })  # fmt: skip
 
     async def initialize(self, context: PluginContext) -> None:
@@ -180,7 +189,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """The position of the commit and the id of the transaction that is being read."""
 
     def _name_slot(self, owner: str, name: str = "") -> ReplicationSlot:
-        name = name or _derive_slot_name(owner)
+        name = name or self.options.slot or _derive_slot_name(owner)
         return ReplicationSlot(name, self.options.publication or name, not self.options.publication)
 
     async def open_connection(self) -> Database:
@@ -199,7 +208,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             raise Retryable(f"{db.label}: {problem}", code="unreachable")
 
     async def release(self, owner: str, slot: str) -> None:
-        if slot not in ("", _derive_slot_name(owner)):  # the task was restored under another name
+        if slot not in ("", self._name_slot(owner).name):  # the task was restored under another name
             raise Permanent("another task has created it, and may still need it", code="source-changed")
         async with self.borrow_connection() as db:
             await self._name_slot(owner).drop(db)
@@ -218,7 +227,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
-        name = slot or _derive_slot_name(owner)
+        name = slot or table.get("slot") or _derive_slot_name(owner)
         drop_slot = f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{name}'"
         return drop_slot if table.get("publication") else f"{drop_slot}; DROP PUBLICATION IF EXISTS {name}"
 

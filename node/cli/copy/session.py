@@ -243,10 +243,10 @@ def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, res
                 from node.cli.copy.follower import Follower
 
                 copier = Follower
-            uvloop.run(_run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
+            uvloop.run(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
 
 
-async def _run_until_signal(copy: Awaitable[None]) -> None:
+async def run_until_signal(copy: Awaitable[None]) -> None:
     """The first signal lets the shards commit. The second ends the process, which is as safe as a crash."""
     task = asyncio.current_task()
     assert task is not None

@@ -1,8 +1,10 @@
 """`collect diff SOURCE SINK`: compares what `collect copy` would read with what the sink holds, in this process."""
 
 import asyncio
+import contextlib
 import dataclasses
 import tempfile
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -70,8 +72,14 @@ def _confirm_and_repair(job: CopyJob, comparison: Comparison, rate: float | None
     return asyncio.run(_compare_copy(job, replace(comparison, confirmed=bool(losses)), rate))
 
 
-async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
-    """Run the jobs that a companion would have, one after the other. The task has the id that its copy had."""
+@contextlib.asynccontextmanager
+async def open_companion(
+    job: CopyJob, comparison: Comparison, rate: float | None = None
+) -> AsyncIterator[Callable[[ShardPlan | None], JobPlugins]]:
+    """Yield a function that returns the plugins for one shard of a comparison, or for its plan.
+
+    The compared task has the id that its copy had. An error in the block becomes a CommandError.
+    """
     spec = job.task.spec
     targets = (files.find_target(table.get("path")) for table in job.task.spec.sink)
     sinks = [
@@ -96,12 +104,24 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
                 raise build_refusal(501, "not-known-here", "it needs a node")
             return task
 
-        async def run_job(shard: ShardPlan | None) -> dict[str, Any]:
+        def build_plugins(shard: ShardPlan | None) -> JobPlugins:
             key = JobKey("diff", "diff", "shard", shard.key) if shard else JobKey("diff", "diff", "plan")
             own = JobPlugins(
                 replace(companion, key=key, plan=shard), dataclasses.replace(plugins.process_host, ask=answer_call)
             )
             own.secret_values = plugins.secret_values
+            return own
+
+        yield build_plugins
+
+
+async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
+    """Run the jobs that a companion would have, one after the other."""
+    spec = job.task.spec
+    async with open_companion(job, comparison, rate) as build_plugins:
+
+        async def run_job(shard: ShardPlan | None) -> dict[str, Any]:
+            own = build_plugins(shard)
             return await DiffJob(
                 own, lambda _: None, lambda error, step: classify_error(error, step, own.secret_values).message
             ).run()

@@ -1,0 +1,15 @@
+"""`collect migrate`: moves the database of an application, and says whether it is safe to switch.
+
+It has no data path of its own. `collect copy` loads and follows the rows, the code of `collect diff` compares them,
+`plugins.structure` builds the rest, and `plugins.migration` keeps the record in the sink.
+
+command     the options of the command
+session     one call: chooses between beginning, continuing, asking for the cut-over and giving up
+endpoints   the two databases, as connections and as the arguments of a copy
+planning    makes the plan, and asks before anything is replaced
+migrator    the steps, from the preparation of the sink to the verdict
+engine      runs `collect copy` as a child process, and reads how far it is
+comparison  compares tables, or some of their rows
+cutover     keeps track of what has changed since the comparison began, until nothing is left to compare
+report      progress, the plan and the verdict as text
+"""

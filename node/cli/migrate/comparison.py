@@ -1,0 +1,114 @@
+"""Compares the tables of a migration with the code of `collect diff`, and allows no exception that is not accepted."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Mapping
+
+from collect_node.plugin import Permanent, Record
+from collect_node.plugin.copies import ALL_ROWS, RowSelection
+from collect_node.plurals import format_count
+from node.cli.failures import format_json
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.diff_recheck import MAX_SOUGHT_KEYS
+from node.execution.jobs.diff_rows import StreamRows
+from node.execution.jobs.diff_subject import Subject
+from plugins.diff.comparison import compare_batches
+from plugins.diff.results import ComparisonResult, RowDifference
+from plugins.structure.plan import Finding, TablePair
+
+CONCURRENT_TABLES = 4
+"""Each has a connection to the source and one to the sink."""
+SHOWN_ROWS = 3
+RELOAD_REMEDY = "the same command loads the table again"
+
+
+class TableComparer:
+    """`plugins`: those of a companion that has all `tables`. `on_read` gets each number of rows read from the source.
+
+    Attributes:
+        row_counts: The rows of each table when it was last compared whole.
+        caveats: What the comparisons could not prove, or have found to be stored as another value, by name.
+
+    """
+
+    def __init__(self, plugins: JobPlugins, tables: Collection[TablePair], on_read: Callable[[int], None]) -> None:
+        self._plugins = plugins
+        self._tables = {table.source: table for table in tables}
+        self._on_read = on_read
+        self._turns = asyncio.Semaphore(CONCURRENT_TABLES)
+        self.row_counts: dict[str, int] = {}
+        self.caveats: dict[str, Finding] = {}
+
+    async def compare_tables(self, keys: Mapping[str, Collection[Record] | None]) -> dict[str, ComparisonResult | None]:
+        """Compare the rows with these keys in each table, or all for None. The result is None if that is not its key.
+
+        Raises CollectError.
+        """
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = {name: group.create_task(self._compare_table(name, keys[name])) for name in keys}
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        return {name: task.result() for name, task in tasks.items()}
+
+    async def _compare_table(self, name: str, keys: Collection[Record] | None) -> ComparisonResult | None:
+        async with self._turns, contextlib.AsyncExitStack() as stack:
+            subject = Subject(self._plugins, name)
+            await subject.refresh()
+            if name not in subject.task.streams:
+                raise Permanent(f"table {name} cannot be read from the source", code="not-comparable")
+            rows = StreamRows(subject, name, 0, self._on_read)
+            await rows.open(stack)
+            if not rows.copy.has_columns:
+                raise Permanent(f"the sink no longer has the table {name}; give the migration up", code="sink-behind")
+            if keys is None:
+                result = await self._compare_selection(name, rows, ALL_ROWS)
+                self.row_counts[name] = result.source_rows
+                for column, reason in (await rows.explain_uncompared_columns(())).items():
+                    if column not in self._tables[name].skipped_columns:
+                        self._add_caveat("not-compared", f"{name}.{column}", reason)
+                return result
+            if not rows.key or any(key.keys() != {*rows.key} for key in keys):
+                return None
+            values = [[key[field] for field in rows.key] for key in keys]
+            size = MAX_SOUGHT_KEYS if rows.seeks and rows.copy.seeks else len(values)
+            total = ComparisonResult()
+            for start in range(0, len(values), size):
+                part = await self._compare_selection(name, rows, RowSelection(keys=values[start : start + size]))
+                total.source_rows += part.source_rows
+                total.differences += part.differences
+                total.missing_columns = part.missing_columns
+                for kind, count in part.counts.items():
+                    total.counts[kind] = total.counts.get(kind, 0) + count
+            return total
+
+    async def _compare_selection(self, name: str, rows: StreamRows, selection: RowSelection) -> ComparisonResult:
+        source = rows.read_source(selection)
+        result = await compare_batches(source, rows.read_sink(selection), rows.copy, rows.key, selection=selection)
+        count, reason = rows.rejected
+        if count:
+            raise Permanent(f"table {name}: {format_count(count, 'row')} cannot be read: {reason}", code="value")
+        for text in result.substitutes:
+            column, _, change = text.rpartition(": ")
+            kind = "zero-date" if change.endswith("as null") and rows.copy.nulled_values == ("zero date",) else "value"
+            self._add_caveat(kind, f"{name}.{column}".removesuffix("."), change)
+        return result
+
+    def _add_caveat(self, kind: str, subject: str, message: str) -> None:
+        finding = Finding("loss", kind, subject, message)
+        self.caveats[finding.name] = finding
+
+
+def report_difference(table: str, result: ComparisonResult) -> Finding:
+    """Describe a table that is not equal."""
+    if result.missing_columns:
+        message = f"the sink has no column {', '.join(result.missing_columns)}"
+        return Finding("obstacle", "rows", table, message, "give the migration up with --give-up, and begin again")
+    counts = ", ".join(f"{count:,} {kind}" for kind, count in result.counts.items())
+    examples = "; ".join(map(_describe_row, result.differences[:SHOWN_ROWS]))
+    return Finding("obstacle", "rows", table, f"the rows differ ({counts}), such as {examples}", RELOAD_REMEDY)
+
+
+def _describe_row(row: RowDifference) -> str:
+    key = ", ".join(f"{name} = {format_json(value)}" for name, value in row.key.items())
+    return f"{key:.120}" + (f" in {', '.join(row.columns)}" if row.columns else "")

@@ -1,0 +1,190 @@
+"""The two databases of a migration: connections to them, and the arguments of the copies between them."""
+
+import contextlib
+import glob
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+from collect_node.plugin import CollectContext, CollectError, PluginContext
+from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
+from node.cli.copy.files import detect_database_format
+from node.cli.copy.job import CopyJob, prepare_jobs
+from node.cli.failures import CommandError, UsageError, format_json
+from node.cli.passwords import describe_password_sources, prompt_password
+from node.cli.tasks.trial import open_job
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.trial import build_trial_job
+from node.spec import addresses
+from plugins.changes.log import LogSource
+from plugins.migration.record import MigrationRecord, is_postgresql
+from plugins.migration.suspension import locate_sink_table
+from plugins.registry import Registry
+from plugins.sql.connection import connect_database
+from plugins.sql.database import Database
+from plugins.structure.inventory import choose_schema
+
+STATEMENT_SECONDS = 86_400
+"""The longest timeout that a connection can have. Building one index of a large table may take hours."""
+MAX_PROMPTS = 3
+_SYSTEMS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
+_PAIRS = {("postgresql", "postgresql"), ("mysql", "postgresql"), ("sqlite", "postgresql"), ("mysql", "mysql")}
+
+
+@dataclass(frozen=True, kw_only=True)
+class MigrationArguments:
+    """See `migrate_database`."""
+
+    source: str
+    sink: str
+    follow: bool = False
+    cut_over: bool = False
+    exclude: tuple[str, ...] = ()
+    accept: tuple[str, ...] = ()
+    dry_run: bool = False
+    script: Path | None = None
+    give_up: bool = False
+    publication: str = ""
+    yes: bool = False
+
+
+def _name_system(url: str) -> str:
+    """Return "postgresql", "mysql" or "sqlite"; anything else for other addresses."""
+    if (scheme := addresses.get_scheme(url)) in _SYSTEMS:
+        return _SYSTEMS[scheme]
+    with contextlib.suppress(addresses.InvalidAddress, ValueError):
+        table = addresses.build_source(url, detect_database_format(url))
+        if table["plugin"] == "sql" and "path" in table:
+            return detect_database_format(str(table["path"])) or table.get("engine") or "sqlite"
+    return ""
+
+
+async def _identify_database(db: Database) -> tuple[object, ...]:
+    return await db.identify_table(db.default_schema or None, "")
+
+
+class Endpoints:
+    """Raises UsageError for a pair of systems that cannot be migrated. Call `connect` first, and `aclose` at the end.
+
+    `source`, `sink`: one connection to each. `source_tables`: the tables that a copy would read.
+    """
+
+    source: Database
+    sink: Database
+    source_tables: list[str]
+
+    def __init__(self, arguments: MigrationArguments, scratch: Path) -> None:
+        self._addresses = {"source": arguments.source, "sink": arguments.sink}
+        self._scratch = scratch
+        self._registry = Registry.from_entry_points()
+        self._connections = {role: resolve_address(role, address) for role, address in self._addresses.items()}
+        self._settings: dict[str, Any] = {f"{role}.timeout": STATEMENT_SECONDS for role in self._addresses}
+        self._contexts: dict[str, PluginContext] = {}
+        self._stack = contextlib.AsyncExitStack()
+        systems = tuple(_name_system(spec.url) for spec in self._connections.values())
+        if systems not in _PAIRS:
+            raise UsageError(
+                "a migration goes from PostgreSQL, MySQL, MariaDB or SQLite to PostgreSQL, or from MySQL to MySQL; "
+                "`collect copy` copies the rows between any other two"
+            )
+        if arguments.follow and systems[0] == "sqlite":
+            raise UsageError("SQLite has no log to follow; stop the application, and leave out --follow")
+
+    async def aclose(self) -> None:
+        await self._stack.aclose()
+
+    async def connect(self) -> None:
+        """Ask for a password if a server refuses the login. Raises CommandError."""
+        self.source = await self._sign_in("source")
+        self.sink = await self._sign_in("sink")
+        if await _identify_database(self.source) == await _identify_database(self.sink):
+            raise UsageError("the source and the sink are the same database; name another one as the sink")
+        self.source_tables = [*await self.source.list_tables(choose_schema(self.source))]
+
+    async def _sign_in(self, role: str) -> Database:
+        for prompts in range(MAX_PROMPTS + 1):
+            plugins = await self._open_plugins(self._format_arguments({}))
+            plugin = await (plugins.create_source() if role == "source" else plugins.create_sink(0))
+            self._contexts[role] = plugin.context
+            await plugin.shutdown()
+            try:
+                return await self.keep_connection(role)
+            except CollectError as error:
+                spec = self._connections[role]
+                if error.code != "credentials":
+                    raise CommandError(f"{role}: {error}") from None
+                if prompts == MAX_PROMPTS or (completed := prompt_password(spec)) is None:
+                    raise CommandError(f"{role}: {error}; {describe_password_sources(spec.url)}") from None
+                self._connections[role] = completed
+                self._settings[f"{role}.password"] = completed.password
+        raise AssertionError
+
+    async def open_connection(self, role: str = "sink") -> Database:
+        """Open a further connection, which the caller closes."""
+        return await connect_database(self._contexts[role], target="migration" * (role == "sink"), pooled=False)
+
+    async def keep_connection(self, role: str) -> Database:
+        """Open a further connection, which `aclose` closes."""
+        db = await self.open_connection(role)
+        self._stack.push_async_callback(db.close)
+        return db
+
+    # ---- the arguments of copies
+
+    def choose_sink_schema(self, record: MigrationRecord) -> str | None:
+        """Return the option `schema` of the sink."""
+        if is_postgresql(self.source):
+            return choose_schema(self.source)
+        return next((locate_sink_table(self.sink, table)[0] for table in record.plan.tables), None)
+
+    def format_copy(self, record: MigrationRecord, tables: Collection[str]) -> CopyArguments:
+        """Return the arguments that copy, or compare, these tables of the source."""
+        others = [glob.escape(name) for name in self.source_tables if name not in tables]
+        settings = {"name": "migration", "source.exclude": ["_collect_*", *others]}
+        return self._format_arguments(self._list_table_settings(record, tables) | settings)
+
+    def format_follow(self, record: MigrationRecord, *, watches: bool = False) -> CopyArguments:
+        """Return the arguments that follow the log. `watches`: for a second reader, which leaves nothing behind."""
+        tables = record.followed_tables
+        settings = {"name": "migration-changes", "source.tables": [*map(glob.escape, tables)]}
+        if is_postgresql(self.source):
+            settings["source.slot"] = record.slot + "_watch" * watches
+            if publication := record.publication or record.slot * watches:
+                settings["source.publication"] = publication
+        settings = self._list_table_settings(record, tables) | settings
+        return self._format_arguments(settings, follow=True, keep_slot=not watches)
+
+    def _list_table_settings(self, record: MigrationRecord, tables: Collection[str]) -> dict[str, Any]:
+        settings: dict[str, Any] = {"sink.schema": schema} if (schema := self.choose_sink_schema(record)) else {}
+        for table in record.plan.tables:
+            if table.skipped_columns and table.source in tables:
+                step = {"plugin": "fields", "drop": [*table.skipped_columns]}
+                settings[f'streams."{glob.escape(table.source)}".transform'] = [step]
+        return settings
+
+    def _format_arguments(
+        self, settings: Mapping[str, Any], *, follow: bool = False, keep_slot: bool = False
+    ) -> CopyArguments:
+        texts = tuple(f"{key}={format_json(value)}" for key, value in {**self._settings, **settings}.items())
+        source = self._addresses["source"]
+        return CopyArguments(
+            source=source, sink=self._addresses["sink"], settings=texts, follow=follow, keep_slot=keep_slot
+        )
+
+    # ---- plugins in this process
+
+    def build_job(self, arguments: CopyArguments) -> CopyJob:
+        (job,) = prepare_jobs(build_task(arguments, self._connections, self._registry), self._registry, self._scratch)
+        return job
+
+    async def _open_plugins(self, arguments: CopyArguments) -> JobPlugins:
+        job = self.build_job(arguments)
+        opening = open_job(build_trial_job(job.task.data), job.config, {}, "", is_command=True)
+        return await self._stack.enter_async_context(opening)
+
+    async def create_log_source(self, arguments: CopyArguments) -> tuple[LogSource[Any], CollectContext]:
+        """Return the source for a result of `format_follow`, with its context. The caller shuts it down."""
+        plugins = await self._open_plugins(arguments)
+        source = cast("LogSource[Any]", await plugins.create_source())
+        return source, plugins.build_collect_context(type(source), None)

@@ -1,0 +1,173 @@
+"""Runs `collect copy` for a migration, as a child process that ends when this process does.
+
+The child keeps its state in a folder of the migration. It inherits a lock there, so the next call waits until the child
+of a killed one has committed and ended.
+"""
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+
+from collect_node.client.child import find_command, parse_result
+from collect_node.plugin import Permanent
+from collect_node.plugin.changes import ChangePosition
+from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyResult
+from node.cli.copy import files
+from node.cli.copy.arguments import CopyArguments
+from node.cli.failures import CommandError
+from plugins.migration.watching import to_log_order
+from plugins.sql.database import Database
+from plugins.sql.state_place import locate_state
+from plugins.sql.writing.state import POSITIONS
+
+POLL_SECONDS = 0.05
+
+
+class CopyChild:
+    """One running `collect copy`."""
+
+    def __init__(self, process: asyncio.subprocess.Process, output: Any, errors: Any) -> None:
+        self._process = process
+        self._files = (output, errors)
+        self.started_at = time.time()
+
+    @property
+    def has_ended(self) -> bool:
+        return self._process.returncode is not None
+
+    async def wait(self) -> CopyResult:
+        code = await self._process.wait()
+        for file in self._files:
+            file.seek(0)
+        return parse_result(self._files[0].read(), self._files[1].read(), code)
+
+    async def stop(self) -> None:
+        """Let it commit and end, or kill it if it hangs."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        try:
+            async with asyncio.timeout(STOP_TIMEOUT):
+                await self._process.wait()
+        except TimeoutError:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            await self._process.wait()
+
+
+class CopyEngine:
+    """The copies of the migration with this id. Call `lock` first, and `close` at the end."""
+
+    def __init__(self, migration: str) -> None:
+        self._folder = files.locate_state_folder() / "migrations" / migration
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._lock = os.open(self._folder, os.O_RDONLY)
+
+    async def lock(self) -> None:
+        """Wait for the children of earlier calls on this host."""
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                return fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            await asyncio.sleep(POLL_SECONDS)
+
+    def close(self) -> None:
+        os.close(self._lock)
+
+    def remove_state(self, name: str = "") -> None:
+        """Forget the copy with this name, or all."""
+        shutil.rmtree(self._folder / name, ignore_errors=True)
+
+    @contextlib.asynccontextmanager
+    async def start_copy(self, arguments: CopyArguments, name: str) -> AsyncIterator[CopyChild]:
+        """Run a copy during the block. It continues the earlier one with the same `name`."""
+        words = ["copy", arguments.source, arguments.sink, "--yes", "--accept-new", "--output", "json"]
+        words += ["--follow", "--keep-slot"] if arguments.follow else []
+        words += [f"--set={setting}" for setting in arguments.settings]
+        shows_bars = sys.stderr.isatty() and not arguments.follow
+        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+            process = await asyncio.create_subprocess_exec(
+                *find_command(None),
+                ARGUMENTS_FROM_STDIN,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=output,
+                stderr=None if shows_bars else errors,
+                env={**os.environ, "XDG_STATE_HOME": str(self._folder / name)},
+                pass_fds=[self._lock],
+                start_new_session=True,
+            )
+            child = CopyChild(process, output, errors)
+            try:
+                assert process.stdin is not None
+                process.stdin.write(msgspec.json.encode(words) + b"\n")
+                yield child
+            finally:
+                await child.stop()
+
+    async def copy_tables(self, arguments: CopyArguments, name: str) -> None:
+        """Run a copy to its end. Raises CommandError unless it has stored every row."""
+        async with self.start_copy(arguments, name) as child:
+            result = await child.wait()
+        if result.state != "succeeded":
+            raise CommandError(_explain_failure(result))
+
+
+def _explain_failure(result: CopyResult) -> str:
+    reasons = [f"table {table.name}: {table.error}" for table in result.tables if table.error]
+    if result.error and not reasons:
+        reasons.append(result.error.message)
+    if result.dead_letters:
+        tables = ", ".join(table.name for table in result.tables if table.dead_letters)
+        reasons.append(
+            f"the sink has refused {result.dead_letters:,} of the rows of {tables}; {result.dead_letters_file} has "
+            "each with its reason. Correct them in the source, or change the sink's table"
+        )
+    return "\n".join(reasons) or "the copy has ended unexpectedly"
+
+
+class MirrorProgress:
+    """Reads in the sink how far a `child` that follows the log has come. `schema`: the option of that sink."""
+
+    def __init__(self, child: CopyChild, sink: Database, schema: str | None) -> None:
+        self._child = child
+        self._sink = sink
+        self._schema = schema
+        self.position = ChangePosition(log=None)
+
+    async def refresh(self) -> bool:
+        """Check whether all tables are loaded. Raises CommandError if the child has ended, or has stopped a table."""
+        if self._child.has_ended:
+            raise CommandError(_explain_failure(await self._child.wait()))
+        positions = [position for position in await self._read_positions() if position.at >= self._child.started_at]
+        self.position = max(positions, key=lambda position: position.at, default=self.position)
+        tables = self.position.tables
+        if stopped := [f"table {name}: {state.reason}" for name, state in tables.items() if state.status]:
+            raise CommandError("\n".join(stopped))
+        return bool(tables) and all(state.live and not state.load for state in tables.values())
+
+    async def wait_for_position(self, wanted: Any) -> None:
+        """Wait until the sink has all tables, with the changes up to a result of `to_log_order`."""
+        while not (await self.refresh() and to_log_order(self.position.log) >= wanted):  # noqa: ASYNC110 -- a server
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _read_positions(self) -> list[ChangePosition]:
+        table = (await locate_state(self._sink, self._schema)).quote_table(self._sink, POSITIONS)
+        try:
+            rows = await self._sink.fetch_rows(f"SELECT position FROM {table} WHERE position IS NOT NULL")  # noqa: S608
+        except Permanent as error:
+            if error.code != "source-missing":
+                raise
+            return []
+        positions = []
+        for (text,) in rows:
+            with contextlib.suppress(msgspec.ValidationError):  # that of a table which is not followed
+                positions.append(msgspec.json.decode(text, type=ChangePosition))
+        return positions

@@ -1,0 +1,316 @@
+"""Carries out the steps of a migration. The record in the sink names the next one, and each can be repeated.
+
+Invariant: "safe to switch" is stored in the record before it is said. From then on the application may write to the
+sink, so no later call loads or compares anything.
+
+What was compared is not stored, because nobody watches the databases between two calls. A call that continues the
+migration takes the foreign keys and triggers out of force again, and compares all rows.
+"""
+
+import asyncio
+import contextlib
+import datetime as dt
+import time
+from collections.abc import AsyncIterator, Collection
+
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectError
+from collect_node.plurals import format_count
+from node.cli.diff.addresses import open_companion
+from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
+from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
+from node.cli.migrate.endpoints import Endpoints
+from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress
+from node.cli.migrate.planning import require_same_structure
+from node.cli.migrate.report import StepDisplay, listen_for_enter
+from node.spec.companions import Comparison
+from plugins.migration import guards
+from plugins.migration.record import (
+    ComparedTable,
+    MigrationRecord,
+    MigrationReport,
+    MigrationStep,
+    RecordTable,
+    is_postgresql,
+)
+from plugins.migration.suspension import locate_loaded_table, restore_rules, suspend_rules, validate_rules
+from plugins.migration.watching import ChangedRows, ChecksumWatch, LogWatch
+from plugins.structure.building import run_phase
+from plugins.structure.checking import check_structure
+from plugins.structure.inventory import choose_schema, quote_table
+from plugins.structure.plan import DdlStatement, Finding, Phase
+from plugins.structure.sequences import set_sequences
+
+SETTLE_SECONDS = 2.0
+"""How often the changed rows are compared while the application runs. The cut-over has only the last ones left."""
+STRUCTURE_SECONDS = 10.0
+"""How often the schema of the source is read during that time."""
+
+
+class Migrator:
+    """One call that works on a migration. It holds the lock of `records`, and fills in the `report`."""
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        records: RecordTable,
+        record: MigrationRecord,
+        engine: CopyEngine,
+        report: MigrationReport,
+    ) -> None:
+        self._endpoints = endpoints
+        self._source = endpoints.source
+        self._sink = records.db
+        self._records = records
+        self._record = record
+        self._plan = record.plan
+        self._engine = engine
+        self._report = report
+        self._display = StepDisplay()
+        self._stopped_at: float | None = None
+        """When the user has said that the application has stopped."""
+        unfollowed = [table.source for table in self._plan.tables if table.source not in record.followed_tables]
+        schema = choose_schema(self._source)
+        self._unfollowed = unfollowed
+        self._source_checksums = ChecksumWatch(self._source, {name: (schema, name) for name in unfollowed})
+        unguarded = () if is_postgresql(self._sink) else self._plan.tables
+        places = {table.source: locate_loaded_table(self._sink, table) for table in unguarded}
+        self._sink_checksums = ChecksumWatch(self._sink, places)
+
+    async def reach_verdict(self, *, has_stopped: bool) -> None:
+        """Run the steps up to the verdict, and store it. `has_stopped`: do not wait for the cut-over."""
+        record = self._record
+        self._stopped_at = time.monotonic() if has_stopped else None
+        with self._display:
+            await require_same_structure(self._source, record)
+            if record.step == "prepare":
+                self._display.begin_step("Preparing the sink")
+                await self._run_phase("tables")
+                await self._advance("load")
+            await suspend_rules(self._records, record)
+            if record.step == "load":
+                await self._load_tables()
+                await self._advance("index")
+            if record.step == "index":
+                await self._build_indexes()
+                await self._advance("compare")
+            await guards.install_guards(self._records, self._plan.tables)
+            async with contextlib.aclosing(contextlib.AsyncExitStack()) as stack:
+                await self._store_verdict(await self._compare_and_cut_over(stack))
+
+    async def _advance(self, step: MigrationStep) -> None:
+        self._record.step = step
+        await self._records.write_record(self._record)
+
+    async def _run_phase(self, phase: Phase) -> None:
+        total = sum(statement.phase == phase for statement in self._plan.statements)
+        done = list[DdlStatement]()
+
+        def count_statement(statement: DdlStatement) -> None:
+            done.append(statement)
+            self._display.show_status(f"{len(done):,} of {format_count(total, 'statement')}")
+
+        await run_phase(self._endpoints.open_connection, self._plan, phase, on_done=count_statement)
+
+    # ---- the load
+
+    async def _load_tables(self) -> None:
+        record = self._record
+        followed = record.followed_tables
+        self._display.begin_step(f"Loading {format_count(len(followed) + len(record.unloaded), 'table')}")
+        if record.unloaded:
+            await self._engine.copy_tables(self._endpoints.format_copy(record, record.unloaded), f"load-{record.loads}")
+            record.unloaded = []
+            await self._records.write_record(record)
+        if followed:
+            async with self._follow_log():
+                pass  # building an index would hold up the changes, so they wait in the log
+
+    @contextlib.asynccontextmanager
+    async def _follow_log(self) -> AsyncIterator[MirrorProgress]:
+        """Apply the changes during the block, which begins when all followed tables are loaded."""
+        record = self._record
+        arguments = self._endpoints.format_follow(record)
+        async with self._engine.start_copy(arguments, f"changes-{record.loads}") as child:
+            mirror = MirrorProgress(child, self._sink, self._endpoints.choose_sink_schema(record))
+            while not await mirror.refresh():
+                states = mirror.position.tables.values()
+                loaded = f"{sum(not state.load for state in states):,} of {len(record.followed_tables):,} tables"
+                self._display.show_status(f"{loaded}, {sum(state.records for state in states):,} rows")
+                await asyncio.sleep(2 * POLL_SECONDS)
+            yield mirror
+
+    async def _build_indexes(self) -> None:
+        self._display.begin_step("Building indexes")
+        await self._run_phase("indexes")
+        for table in self._plan.tables:
+            quoted = self._sink.quote_table(*locate_loaded_table(self._sink, table))
+            await self._sink.execute(f"ANALYZE {quoted}" if is_postgresql(self._sink) else f"ANALYZE TABLE {quoted}")
+
+    # ---- the comparison and the cut-over
+
+    async def _compare_and_cut_over(self, stack: contextlib.AsyncExitStack) -> list[Finding]:
+        """Return what stands against the switch."""
+        names = [table.source for table in self._plan.tables]
+        self._display.begin_step("Comparing all rows")
+        if not names:
+            return await self._finish_structure(None)
+        job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
+        build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
+        comparer = TableComparer(build_plugins(None), self._plan.tables, self._display.count_rows)
+        await self._take_sink_writes()
+        await self._source_checksums.take_changed_tables()
+        problems = await compare_changes(comparer, ChangedRows(tables={*self._unfollowed}))
+        pending = None
+        if self._record.follow:
+            pending, problems = await self._follow_until_cutover(stack, comparer, {item.subject for item in problems})
+        if not problems:
+            problems = await compare_changes(comparer, ChangedRows(tables=await self._take_sink_writes()))
+        self._report.tables = [ComparedTable(name, rows) for name, rows in sorted(comparer.row_counts.items())]
+        self._record.caveats = [*comparer.caveats.values()]
+        if problems or (problems := self._record.list_open_findings()):
+            return [*problems, *await self._find_late_writes(pending)]
+        return await self._finish_structure(pending)
+
+    async def _take_sink_writes(self) -> set[str]:
+        return await guards.take_foreign_writes(self._records) | await self._sink_checksums.take_changed_tables()
+
+    async def _follow_until_cutover(
+        self, stack: contextlib.AsyncExitStack, comparer: TableComparer, outdated: set[str]
+    ) -> tuple[PendingRows | None, list[Finding]]:
+        """Compare, wait for the user, and compare what has changed. `outdated`: unfollowed tables that differ."""
+        record = self._record
+        pending = None
+        changes = ChangedRows()
+        async with contextlib.AsyncExitStack() as following:
+            if record.followed_tables:
+                mirror = await following.enter_async_context(self._follow_log())
+                source, context = await self._endpoints.create_log_source(
+                    self._endpoints.format_follow(record, watches=True)
+                )
+                watch = LogWatch(source, record.followed_tables)
+                stack.push_async_callback(watch.close)
+                await watch.start(context)
+                pending = PendingRows(comparer, watch, mirror)
+                await pending.compare_all(record.followed_tables)
+            if problems := await self._wait_for_cutover(pending):
+                return None, problems
+            self._display.begin_step("Cutting over")
+            if pending is not None:
+                changes = await pending.take_last_changes()
+        await require_same_structure(self._source, record)
+        if outdated := outdated | await self._source_checksums.take_changed_tables():
+            self._engine.remove_state("cutover")
+            await self._engine.copy_tables(self._endpoints.format_copy(record, outdated), "cutover")
+        for name in outdated | await self._take_sink_writes():
+            changes.add_table(name)
+        return pending, await compare_changes(comparer, changes)
+
+    async def _wait_for_cutover(self, pending: PendingRows | None) -> list[Finding]:
+        """Keep comparing the changed rows until the application has stopped. Returns early if rows differ."""
+        for _ in range(CONFIRMING_ROUNDS if pending and self._stopped_at is None else 0):
+            assert pending is not None
+            if problems := await pending.settle():
+                return problems
+            if not pending.has_suspects:
+                break
+        if self._stopped_at is not None:
+            return []
+        settled_at = described_at = time.monotonic()
+        with listen_for_enter() as entered:
+            self._display.announce_readiness()
+            while not (entered.is_set() or await self._records.is_cutover_requested()):
+                await asyncio.sleep(POLL_SECONDS)
+                if time.monotonic() - described_at >= STRUCTURE_SECONDS:
+                    await require_same_structure(self._source, self._record)
+                    described_at = time.monotonic()
+                if pending is not None and time.monotonic() - settled_at >= SETTLE_SECONDS:
+                    if problems := await pending.settle():
+                        return problems
+                    self._display.show_status(await pending.describe_lag())
+                    settled_at = time.monotonic()
+        self._stopped_at = time.monotonic()
+        return []
+
+    async def _finish_structure(self, pending: PendingRows | None) -> list[Finding]:
+        """Put the rest of the structure in force, and check it. The look for late writes comes last."""
+        self._display.begin_step("Setting sequences, foreign keys and triggers")
+        await restore_rules(self._sink, self._record)
+        await set_sequences(self._source, self._sink, self._plan)
+        await self._run_phase("cutover")
+        plan = self._plan
+        problems = []
+        if validates_later(self._record):
+            expected = [
+                replace(entry, is_in_force=False) if entry.kind == "foreign-key" else entry for entry in plan.expected
+            ]
+            plan = replace(plan, expected=expected)
+        else:
+            problems = await self.validate_keys()
+        if not problems:
+            await self._run_phase("finish")
+            problems = await check_structure(self._source, self._sink, plan)
+        await require_same_structure(self._source, self._record)
+        for name in sorted(await guards.take_foreign_writes(self._records)):
+            message = "somebody else has written to this table of the sink during the cut-over"
+            problems.append(Finding("obstacle", "sink-write", name, message, "stop that, and repeat the command"))
+        return [*problems, *await self._find_late_writes(pending)]
+
+    async def validate_keys(self) -> list[Finding]:
+        """Check the loaded rows against the foreign keys."""
+        problems = await validate_rules(self._sink, self._record)
+        try:
+            await self._run_phase("validation")
+        except CollectError as error:
+            if error.code != "refused":
+                raise
+            problems.append(Finding("obstacle", "orphans", "", str(error), "correct these rows"))
+        return problems
+
+    async def _find_late_writes(self, pending: PendingRows | None) -> list[Finding]:
+        if self._record.follow and self._stopped_at is None:
+            return []  # the application may still run
+        remedy = "stop everything that writes to the source, and repeat the command"
+        tables = [quote_table(self._source, table.source) for table in self._plan.tables]
+        problems = [
+            Finding(
+                "obstacle", "open-transaction", str(other.process or ""), "this session has uncommitted writes", remedy
+            )
+            for other in await self._source.find_open_transactions(tables)
+            if other.writes
+        ]
+        self._report.as_of = dt.datetime.now(dt.UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+        written = await self._source_checksums.take_changed_tables()
+        written |= await pending.list_late_writes() if pending else set()
+        message = "the source has changed after its last comparison began"
+        return problems + [Finding("obstacle", "late-write", name, message, remedy) for name in sorted(written)]
+
+    async def _store_verdict(self, problems: Collection[Finding]) -> None:
+        record = self._record
+        report = self._report
+        written = {problem.subject for problem in problems if problem.kind == "late-write"}
+        report.problems = [
+            problem for problem in problems if not (problem.remedy == RELOAD_REMEDY and problem.subject in written)
+        ]
+        report.followed = bool(record.followed_tables)
+        if record.follow and self._stopped_at is not None:
+            report.pause_seconds = round(time.monotonic() - self._stopped_at, 3)
+        record.stale = sorted({problem.subject for problem in report.problems if problem.remedy == RELOAD_REMEDY})
+        if not record.follow:
+            record.stale = sorted({*record.stale, *written})
+        if not problems:
+            await guards.remove_guards(self._records)
+            record.step = "clean up"
+        report.list_findings(record)
+        record.report = replace(report, verdict="not safe to switch" if problems else "safe to switch")
+        await self._records.write_record(record)
+        report.verdict = record.report.verdict
+
+
+def validates_later(record: MigrationRecord) -> bool:
+    """Check whether the foreign keys are validated after the verdict, so that the pause does not grow with the tables.
+
+    The source has enforced the same keys on the same rows. The keys of a prepared sink may be others.
+    """
+    return record.follow and record.plan.route != "prepared"

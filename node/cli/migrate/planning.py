@@ -1,0 +1,146 @@
+"""Makes the plan of a new migration, and asks before it replaces rows of the sink."""
+
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from collect_node.schema.losses import Loss
+from node.cli.failures import CommandError
+from node.cli.migrate.endpoints import Endpoints, MigrationArguments
+from plugins.migration.cleanup import list_drop_statements, list_state_tables
+from plugins.migration.record import MigrationRecord, is_postgresql
+from plugins.migration.suspension import locate_sink_table
+from plugins.sql.database import Database
+from plugins.structure.catalog import read_catalog
+from plugins.structure.inventory import choose_schema, is_own_table
+from plugins.structure.plan import Finding
+from plugins.structure.planning import plan_structure
+from plugins.table_names import ALL_SCHEMAS, matches_name
+
+
+async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) -> MigrationRecord:
+    """Find all that stands in the way. Neither database is changed. Raises CollectError."""
+    source = endpoints.source
+    sink = endpoints.sink
+    definitions = await describe_structure(source, arguments.exclude)
+    record = MigrationRecord(
+        id=secrets.token_hex(6),
+        source=source.label,
+        follow=arguments.follow,
+        publication=arguments.publication,
+        exclude=[*arguments.exclude],
+        accept=[*arguments.accept],
+        plan=await plan_structure(source, sink, exclude=arguments.exclude),
+        definitions=definitions,
+        existing=await list_drop_statements(sink),
+    )
+    followed = record.followed_tables
+    record.unloaded = [table.source for table in record.plan.tables if table.source not in followed]
+    record.plan.findings += await _find_obstacles(endpoints, record)
+    if record.follow:
+        record.plan.findings += await _check_log(endpoints, record)
+    return record
+
+
+async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
+    findings = []
+    if tables := await list_state_tables(endpoints.sink):
+        message = f"`collect copy` or a task has written to the sink, which has its table {tables[0]}"
+        remedy = "migrate into a new database, since a copy has no indexes, defaults or foreign keys"
+        findings.append(Finding("obstacle", "earlier-copy", "", message, remedy))
+    for table in record.plan.tables if is_postgresql(endpoints.source) else ():
+        schema, _ = endpoints.source.locate_table(ALL_SCHEMAS, table.source)
+        if schema != (other := locate_sink_table(endpoints.sink, table)[0]):
+            message = f"its schema is called {other} in the sink"
+            findings.append(Finding("obstacle", "schema", table.source, message, f"rename that to {schema}"))
+    return findings
+
+
+async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
+    findings = [
+        Finding("note", "not-followed", table.source, f"{table.log_gap}; if it changes, the cut-over loads it again")
+        for table in record.plan.tables
+        if table.log_gap
+    ]
+    if not is_postgresql(endpoints.sink):
+        message = "the cut-over computes a checksum of each table of the sink, and compares each changed one whole"
+        findings.append(Finding("note", "pause", "", message))
+    if not record.followed_tables:
+        return findings
+    source, context = await endpoints.create_log_source(endpoints.format_follow(record))
+    try:
+        preview = await source.preview_changes(replace(context.changes, refuses_tables=True))
+    except Permanent as error:
+        message = str(error).replace('set publication = "collect"', "add --publication collect")
+        return [
+            *findings,
+            Finding("obstacle", "follow", "", message, "do that, or stop the application, and leave out --follow"),
+        ]
+    finally:
+        await source.shutdown()
+    return findings + [Finding("note", "follow", "", text) for text in preview.warnings]
+
+
+async def describe_structure(db: Database, exclude: Sequence[str]) -> list[str]:
+    """Return a line for each column and object of a source. The lines change with its schema, not with its rows."""
+    definitions = await db.read_definitions(choose_schema(db), None)
+    parts = [
+        (table, f"column {table}.{column.name} {column.native[1] if column.native else ''}")
+        for table, columns in definitions.columns.items()
+        for column in columns
+    ]
+    parts += [(table, f"{kind} {table} {columns}") for kind, table, columns in definitions.objects]
+    if db.name != "SQLite":
+        parts += [(entry.table, f"{entry.kind} {entry.subject} {entry.definition}") for entry in await read_catalog(db)]
+    return sorted(
+        line.strip()
+        for table, line in parts
+        if not (is_own_table(table) or (table and any(matches_name(pattern, table) for pattern in exclude)))
+    )
+
+
+async def require_same_structure(db: Database, record: MigrationRecord) -> None:
+    """Raise CommandError if the schema of the source has changed since the plan."""
+    present = await describe_structure(db, record.exclude)
+    if present != record.definitions:
+        changes = [f"it has got the {line:.150}" for line in sorted({*present} - {*record.definitions})]
+        changes += [f"it has lost the {line:.150}" for line in sorted({*record.definitions} - {*present})]
+        raise CommandError(
+            f"the schema of the source has changed since the plan: {'; '.join(changes[:3]) or 'an object was repeated'}. "
+            "Undo that and repeat the command, or give the migration up with --give-up and begin again"
+        )
+
+
+async def list_replaced_rows(sink: Database, record: MigrationRecord) -> list[Loss]:
+    """Say which rows of the application's own tables the load would replace."""
+    counts = {}
+    for table in record.plan.tables if record.plan.route == "prepared" else ():
+        quoted = sink.quote_table(*locate_sink_table(sink, table))
+        [[counts[table.sink]]] = await sink.fetch_rows(f"SELECT count(*) FROM {quoted}")  # noqa: S608 -- quoted
+    tables = tuple(name for name, count in counts.items() if count)
+    effect = "the migration would replace the rows that the sink has"
+    return [Loss(effect=effect, tables=tables, rows=sum(counts.values()))] if tables else []
+
+
+def save_text(file: Path, text: str) -> None:
+    """Raises CommandError."""
+    try:
+        file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise CommandError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def save_omitted_objects(record: MigrationRecord) -> str | None:
+    """Write the source's statements for the objects that are not created. Returns the file, if there are any."""
+    if not (text := record.plan.format_omitted_objects()):
+        return None
+    file = Path("omitted-objects.sql")
+    number = 1
+    while file.exists() and file.read_bytes() != text.encode():
+        number += 1
+        file = Path(f"omitted-objects-{number}.sql")
+    save_text(file, text)
+    return str(file)

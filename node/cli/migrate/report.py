@@ -1,0 +1,168 @@
+"""Shows the plan, the progress and the verdict of a migration. Progress goes to standard error."""
+
+import asyncio
+import contextlib
+import os
+import shlex
+import shutil
+import sys
+import termios
+import time
+from collections.abc import Iterable, Iterator
+from typing import Self
+
+from collect_node.plurals import format_count
+from node.cli.copy.follower import STATUS_SECONDS
+from node.cli.failures import sanitize_text
+from plugins.definitions import abbreviate_names
+from plugins.migration.record import MigrationRecord, MigrationReport
+from plugins.structure.plan import LEAVE_OUT, Finding
+
+_ROUTES = {
+    "prepared": "The sink has the application's tables. They stay as they are, and only get the rows.",
+    "same engine": "The sink gets the structure that the source has.",
+    "translated": "The structure is translated. The application's own SQL may need changes.",
+}
+
+
+def print_event(text: str) -> None:
+    with contextlib.suppress(OSError):  # the terminal has been closed
+        lines = "\n".join(map(sanitize_text, text.split("\n")))
+        print("\r\x1b[K" * sys.stderr.isatty() + lines, file=sys.stderr, flush=True)
+
+
+class StepDisplay:
+    """A line for each step. A terminal also gets a status that is kept up to date, and a log gets it once a minute."""
+
+    def __init__(self) -> None:
+        self._step = ""
+        self._rows = 0
+        self._shown_at = time.monotonic()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._overwrite_line("")
+
+    def begin_step(self, text: str) -> None:
+        self._step = text
+        self._shown_at = time.monotonic()
+        print_event(text)
+
+    def announce_readiness(self) -> None:
+        how = "press Enter, or run" if _has_keyboard() else "run"
+        print_event(f"Ready to cut over. Stop the application, then {how} the same command with --cut-over.")
+        self._step = "Following"
+        self._rows = -1
+
+    def count_rows(self, count: int) -> None:
+        """Show the progress of the first comparison."""
+        if self._rows >= 0:
+            self._rows += count
+            self.show_status(format_count(self._rows, "row"))
+
+    def show_status(self, text: str) -> None:
+        self._overwrite_line(f"{self._step}: {text}")
+        if not sys.stderr.isatty() and time.monotonic() - self._shown_at >= STATUS_SECONDS:
+            self._shown_at = time.monotonic()
+            print_event(f"{self._step}: {text}")
+
+    def _overwrite_line(self, text: str) -> None:
+        if sys.stderr.isatty():
+            with contextlib.suppress(OSError):
+                print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+
+
+def _has_keyboard() -> bool:
+    """A job in the background would be suspended if it used the terminal."""
+    with contextlib.suppress(OSError, ValueError):
+        return sys.stdin is not None and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    return False
+
+
+@contextlib.contextmanager
+def listen_for_enter() -> Iterator[asyncio.Event]:
+    """Yield an event that is set when the user presses Enter. Earlier keys do not count."""
+    entered = asyncio.Event()
+    if not _has_keyboard():
+        yield entered
+        return
+    loop = asyncio.get_running_loop()
+    terminal = sys.stdin.fileno()
+
+    def read_line() -> None:
+        with contextlib.suppress(OSError):
+            if os.read(terminal, 4096):
+                entered.set()
+        loop.remove_reader(terminal)
+
+    termios.tcflush(terminal, termios.TCIFLUSH)
+    loop.add_reader(terminal, read_line)
+    try:
+        yield entered
+    finally:
+        loop.remove_reader(terminal)
+
+
+def print_plan(record: MigrationRecord, report: MigrationReport, *, is_final: bool) -> None:
+    """`is_final`: the command ends here."""
+    tables = record.plan.tables
+    rows = sum(table.rows or 0 for table in tables)
+    size = format_count(len(tables), "table") + (f" with about {format_count(rows, 'row')}" if rows else "")
+    lines = [f"Plan: {size} from {record.source}. {_ROUTES[record.plan.route]}"]
+    lines += [f"Left out: {', '.join(report.excluded)}"] if report.excluded else []
+    lines += _format_findings("Notes", report.notes)
+    lines += _format_findings("Accepted", report.accepted, has_remedies=False)
+    lines += _format_findings("Problems", report.problems)
+    if report.omitted_objects_file:
+        lines.append(
+            f"The source's statements for the objects that are not created are in {report.omitted_objects_file}."
+        )
+    if is_final:
+        outcome = (
+            f"Not ready: {format_count(len(report.problems), 'problem')}" if report.problems else "Ready to migrate"
+        )
+        lines.append(f"{outcome}. Nothing was changed.")
+    _print_lines(lines)
+
+
+def print_verdict(report: MigrationReport) -> None:
+    lines = _format_findings("Problems", report.problems)
+    if report.verdict == "safe to switch":
+        rows = format_count(sum(table.rows for table in report.tables), "row")
+        lines.append(
+            f"Safe to switch. {rows} in {format_count(len(report.tables), 'table')} were compared and are equal."
+        )
+        lines.append("Sequences, constraints and triggers are in force.")
+        if report.followed:
+            lines.append(f"The source's log shows no write since the last comparison, up to {report.as_of}.")
+        else:
+            lines.append(
+                f"This holds as of the comparison, at {report.as_of}; later writes to the source are not seen."
+            )
+        if losses := [*report.excluded, *(finding.name for finding in report.accepted)]:
+            lines.append(f"Left out or changed, as you have accepted: {abbreviate_names(losses)}.")
+    elif report.verdict == "given up":
+        lines.append("The migration was given up.")
+        if report.route == "prepared":
+            lines.append("The sink has its foreign keys and triggers again. The rows that were loaded stay.")
+    else:
+        lines.append("Do not switch: the application must stay on the source.")
+    _print_lines(lines)
+
+
+def _format_findings(title: str, findings: Iterable[Finding], *, has_remedies: bool = True) -> list[str]:
+    lines = []
+    for finding in findings:
+        lines.append(f"  {finding.name}: {finding.message}")
+        remedies = [finding.remedy.replace(LEAVE_OUT, f"{LEAVE_OUT} with --exclude")] if finding.remedy else []
+        if finding.severity == "loss":
+            remedies.append(f"accept it with --accept {shlex.quote(finding.name)}")
+        if remedies and has_remedies:
+            lines.append(f"      {'; or '.join(remedies)}")
+    return [f"{title}:", *lines] if lines else []
+
+
+def _print_lines(lines: Iterable[str]) -> None:
+    print(*map(sanitize_text, lines), sep="\n", flush=True)

@@ -1,0 +1,274 @@
+"""One call of `collect migrate`: decides what it does, reports the outcome, and chooses the exit code."""
+
+import asyncio
+import contextlib
+import tempfile
+import time
+from pathlib import Path
+
+import msgspec
+
+from collect_node.plugin import CollectError
+from collect_node.schema.losses import Loss
+from node.cli.copy.messages import INTERRUPTED, translate_message
+from node.cli.copy.session import run_until_signal
+from node.cli.failures import FAILED, OK, CommandError, UsageError
+from node.cli.inputs import confirm_losses
+from node.cli.migrate.endpoints import Endpoints, MigrationArguments
+from node.cli.migrate.engine import POLL_SECONDS, CopyEngine
+from node.cli.migrate.migrator import Migrator, validates_later
+from node.cli.migrate.planning import list_replaced_rows, plan_migration, save_omitted_objects, save_text
+from node.cli.migrate.report import print_event, print_plan, print_verdict
+from node.cli.output import print_result
+from node.logs import keep_only_critical_logs
+from node.tuning import tune_arrow
+from plugins.migration import cleanup
+from plugins.migration.record import MigrationRecord, MigrationReport, RecordTable, is_postgresql
+from plugins.migration.suspension import restore_rules, validate_rules
+from plugins.structure.checking import check_structure
+from plugins.structure.plan import Finding
+
+LOCK_SECONDS = 3.0
+"""How long to wait for the lock. The server needs a moment to notice that its last holder was killed."""
+HANDOVER_SECONDS = 10.0
+"""How long the record stays after the verdict for a command that has asked for the cut-over, but does not read it."""
+
+
+def run_migration(arguments: MigrationArguments, output: str) -> int:
+    """Run the command, print its report, and return the exit code."""
+    tune_arrow()
+    started = time.monotonic()
+    session = MigrationSession(arguments, prints_text=output == "table")
+    try:
+        with keep_only_critical_logs():
+            asyncio.run(run_until_signal(session.run()))
+        code = OK if session.report.verdict in ("safe to switch", "ready", "given up") else FAILED
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        code = session.report_failure("interrupted", INTERRUPTED)
+    except CommandError as error:
+        code = session.report_failure(str(error), error.code)
+    except (CollectError, OSError) as error:
+        code = session.report_failure(str(error), FAILED)
+    session.report.seconds = round(time.monotonic() - started, 3)
+    if output == "json":
+        print_result(session.report, [], "json")
+    return code
+
+
+class MigrationSession:
+    """`report` is complete when `run` returns."""
+
+    _endpoints: Endpoints
+    _records: RecordTable
+
+    def __init__(self, arguments: MigrationArguments, *, prints_text: bool) -> None:
+        self._arguments = arguments
+        self._prints_text = prints_text
+        self._unfinished: MigrationRecord | None = None
+        """The migration that stays in the sink if this call ends now."""
+        self.report = MigrationReport()
+
+    async def run(self) -> None:
+        """Raises CommandError and CollectError."""
+        with tempfile.TemporaryDirectory() as scratch:
+            async with contextlib.aclosing(Endpoints(self._arguments, Path(scratch))) as self._endpoints:
+                await self._endpoints.connect()
+                self._records = await RecordTable.locate(self._endpoints.sink)
+                if self._arguments.dry_run:
+                    await self._show_plan()
+                elif await self._lock_sink():
+                    await self._work_on_migration()
+
+    def report_failure(self, message: str, code: int) -> int:
+        """Print an error with the ways to go on, and return the exit code."""
+        self.report.error = "\n".join(map(translate_message, message.split("\n")))
+        print_event(self.report.error)
+        if self.report.verdict == "safe to switch":
+            print_event("The verdict stands, but the clean-up is not complete. The same command continues it.")
+            return code
+        self.report.verdict = "failed"
+        self._explain_next_steps()
+        return code
+
+    def _explain_next_steps(self) -> None:
+        if (record := self._unfinished) is not None:
+            print_event("The same command continues the migration, and --give-up ends it.")
+            if record.followed_tables and is_postgresql(self._endpoints.source):
+                print_event(f"Until then the source keeps its log for the slot {record.slot}, which can fill its disk.")
+
+    async def _read_record(self) -> MigrationRecord | None:
+        record = await self._records.read_record()
+        if record is not None and record.source != self._endpoints.source.label:
+            raise UsageError(f"the sink has an unfinished migration from {record.source}; name that as the source")
+        return record
+
+    async def _lock_sink(self) -> bool:
+        """Take the lock on a session that is always idle. Returns False if its holder has given the verdict instead."""
+        holder = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
+        deadline = time.monotonic() + LOCK_SECONDS
+        has_asked = False
+        while not (is_locked := await holder.try_lock()) or has_asked:
+            record = await self._read_record() if self._arguments.cut_over else None
+            if record is not None and record.report is not None:
+                await self._records.withdraw_request()
+                self.report = record.report
+                self._print_verdict()
+                return False
+            if is_locked:
+                break
+            if record is not None:
+                await self._records.request_cutover()  # again, since a call that begins discards older requests
+                has_asked = True
+            elif not has_asked and time.monotonic() > deadline:
+                raise CommandError("another `collect migrate` is working on this sink; wait for it, or stop it")
+            await asyncio.sleep(POLL_SECONDS)
+        return True
+
+    async def _show_plan(self) -> None:
+        record = await self._read_record()
+        if record is not None:
+            print_event(f"This is the plan of an unfinished migration, whose next step is: {record.step}.")
+            record.accept += self._arguments.accept
+        record = record or await plan_migration(self._endpoints, self._arguments)
+        self._report_plan(record)
+        if (file := self._arguments.script) is not None:
+            omitted = "".join(f"-- {line}\n" for line in record.plan.format_omitted_objects().splitlines())
+            save_text(file, record.plan.format_script() + omitted)
+
+    def _report_plan(self, record: MigrationRecord) -> None:
+        report = self.report
+        self._describe_migration(record)
+        report.problems = record.list_open_findings()
+        report.verdict = "not ready" if report.problems else "ready"
+        if self._prints_text:
+            print_plan(record, report, is_final=self._arguments.dry_run or bool(report.problems))
+
+    def _describe_migration(self, record: MigrationRecord) -> None:
+        loaded = {table.source for table in record.plan.tables}
+        self.report.excluded = [name for name in self._endpoints.source_tables if name not in loaded]
+        self.report.list_findings(record)
+
+    async def _work_on_migration(self) -> None:
+        record = await self._read_record()
+        if record is None and self._arguments.give_up:
+            await self._records.drop()
+            print_event("The sink has no unfinished migration.")
+            self.report.verdict = "given up"
+            return
+        if record is not None:
+            self._unfinished = record
+            self._describe_migration(record)
+        elif (record := await self._begin_migration()) is None:
+            return
+        with contextlib.closing(CopyEngine(record.id)) as engine:
+            await engine.lock()
+            if record.step == "clean up":
+                assert record.report is not None
+                self.report = record.report
+                self._print_verdict()
+                await self._finish_migration(record, engine)
+            elif self._arguments.give_up or record.step == "giving up":
+                await self._give_up(record, engine)
+            else:
+                await self._continue_migration(record, engine)
+
+    async def _begin_migration(self) -> MigrationRecord | None:
+        """Plan, ask and store the record. Returns None if the plan has open problems."""
+        if self._arguments.cut_over:
+            raise UsageError("the sink has no unfinished migration to cut over; begin one with --follow")
+        record = await plan_migration(self._endpoints, self._arguments)
+        self.report.omitted_objects_file = save_omitted_objects(record)
+        self._report_plan(record)
+        if self.report.problems:
+            return None
+        confirm_losses(await list_replaced_rows(self._records.db, record), yes=self._arguments.yes)
+        await self._records.create()
+        await self._records.write_record(record)
+        self._unfinished = record
+        return record
+
+    async def _continue_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
+        arguments = self._arguments
+        is_same = arguments.follow == record.follow and {*arguments.exclude} == {*record.exclude}
+        if not (is_same or (arguments.cut_over and not arguments.exclude)):
+            options = " ".join(["--follow"] * record.follow + [f"--exclude {name}" for name in record.exclude])
+            raise UsageError(f"the unfinished migration was begun with {options or 'neither --follow nor --exclude'}")
+        record.accept = [*dict.fromkeys([*record.accept, *arguments.accept])]
+        if record.stale:
+            self._plan_reload(record)
+        record.report = None
+        await self._records.write_record(record)
+        await self._records.withdraw_request()
+        await Migrator(self._endpoints, self._records, record, engine, self.report).reach_verdict(
+            has_stopped=arguments.cut_over
+        )
+        self._print_verdict()
+        if record.step == "clean up":
+            await self._finish_migration(record, engine)
+        else:
+            await self._hand_over_verdict()
+            self._explain_next_steps()
+
+    def _plan_reload(self, record: MigrationRecord) -> None:
+        """Ask, because somebody may have begun to use the sink although the verdict was against it."""
+        followed = record.followed_tables
+        tables = tuple(dict.fromkeys([*record.stale, *followed]))
+        effect = "the migration would load tables again, and replace the rows that the sink has"
+        confirm_losses([Loss(effect=effect, tables=tables)], yes=self._arguments.yes)
+        record.unloaded = [name for name in record.stale if name not in followed]
+        record.stale = []
+        record.loads += 1
+        record.step = "load"
+
+    def _print_verdict(self) -> None:
+        if self._prints_text:
+            print_verdict(self.report)
+
+    async def _hand_over_verdict(self) -> None:
+        deadline = time.monotonic() + HANDOVER_SECONDS
+        while await self._records.is_cutover_requested() and time.monotonic() < deadline:  # noqa: ASYNC110 -- a server
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _finish_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
+        """Clean up after "safe to switch". The application may already be using the sink."""
+        await cleanup.release_source(self._endpoints.source, record)
+        problems = list[Finding]()
+        if validates_later(record):
+            print_event("Validating the foreign keys. The application can run meanwhile.")
+            problems = await Migrator(self._endpoints, self._records, record, engine, self.report).validate_keys()
+            plan = msgspec.structs.replace(record.plan, sequences=[])
+            problems = problems or await check_structure(self._endpoints.source, self._records.db, plan)
+        await self._hand_over_verdict()
+        await self._remove_traces(engine)
+        if problems:
+            self.report.verdict = "not safe to switch"
+            self.report.problems = problems
+            print_event("The validation has failed, which overturns the verdict.")
+            self._print_verdict()
+
+    async def _give_up(self, record: MigrationRecord, engine: CopyEngine) -> None:
+        """Drop what the migration has created, or else a later one would take its tables for the application's."""
+        sink = self._records.db
+        created = []
+        if record.plan.route != "prepared":
+            created = [text for text in await cleanup.list_drop_statements(sink) if text not in record.existing]
+        if created:
+            effect = "giving up would drop all that was created in the sink since the migration began"
+            names = tuple(text.partition(" IF EXISTS ")[2].removesuffix(" CASCADE") for text in created)
+            confirm_losses([Loss(effect=effect, tables=names)], yes=self._arguments.yes)
+        record.step = "giving up"
+        await self._records.write_record(record)
+        await cleanup.release_source(self._endpoints.source, record)
+        if record.plan.route == "prepared":
+            await restore_rules(sink, record)
+            self.report.problems = await validate_rules(sink, record)
+        await cleanup.drop_objects(sink, created)
+        await self._remove_traces(engine)
+        self.report.verdict = "given up"
+        self._print_verdict()
+
+    async def _remove_traces(self, engine: CopyEngine) -> None:
+        await cleanup.remove_state_tables(self._records)
+        engine.remove_state()
+        await self._records.drop()
+        self._unfinished = None

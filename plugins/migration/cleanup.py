@@ -1,0 +1,69 @@
+"""Removes what a migration has created in the two databases. Each function can be repeated after a crash."""
+
+from collections.abc import Collection
+
+from plugins.migration.guards import remove_guards
+from plugins.migration.record import RECORD_TABLE, MigrationRecord, RecordTable, is_postgresql
+from plugins.postgresql.slot import ReplicationSlot
+from plugins.sql.database import STATE_SCHEMA, Database
+
+_POSTGRESQL_OBJECTS = """
+SELECT format('DROP %s IF EXISTS %s CASCADE',
+              CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)
+FROM (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND deptype = 'n'
+        AND classid <> 'pg_default_acl'::regclass
+      UNION SELECT tableoid, oid FROM pg_namespace WHERE nspname !~ '^pg_'
+      UNION SELECT tableoid, oid FROM pg_extension) AS listed, pg_identify_object(classid, objid, 0)
+WHERE objid >= 16384 AND coalesce(schema, '') !~ '^pg_' AND identity !~ '(^|[.])_collect(_|$)' AND NOT EXISTS (
+  SELECT FROM pg_depend AS part
+  WHERE part.classid = listed.classid AND part.objid = listed.objid AND part.objsubid = 0
+    AND (part.deptype = 'e' OR part.deptype IN ('i', 'a') AND part.refclassid IN ('pg_class'::regclass, 'pg_type'::regclass)))
+ORDER BY type = 'schema', type = 'extension', type <> 'table', 1"""
+_MYSQL_OBJECTS = """
+SELECT IF(table_type IN ('VIEW', 'SEQUENCE'), table_type, 'TABLE'), table_name FROM information_schema.tables
+WHERE table_schema = database()
+UNION ALL SELECT routine_type, routine_name FROM information_schema.routines WHERE routine_schema = database()
+UNION ALL SELECT 'EVENT', event_name FROM information_schema.events WHERE event_schema = database()"""
+_OWN_PREFIX = "_collect_"
+
+
+async def list_drop_statements(db: Database) -> list[str]:
+    """Return a statement for each object of the sink that is not a part of another one, and not our own."""
+    if is_postgresql(db):
+        return [statement for (statement,) in await db.fetch_rows(_POSTGRESQL_OBJECTS)]
+    rows = await db.fetch_rows(_MYSQL_OBJECTS)
+    return [f"DROP {kind} IF EXISTS {db.quote_name(name)}" for kind, name in rows if not name.startswith(_OWN_PREFIX)]
+
+
+async def drop_objects(db: Database, statements: Collection[str]) -> None:
+    """Run statements of `list_drop_statements`."""
+    if not is_postgresql(db):
+        await db.execute("SET foreign_key_checks = 0")
+    for statement in statements:
+        await db.execute(statement)
+
+
+async def list_state_tables(db: Database) -> list[str]:
+    """List the quoted names of the state tables and staging tables of all copies, without the record of a migration."""
+    if is_postgresql(db):
+        rows = await db.fetch_rows("SELECT schemaname::text, tablename::text FROM pg_tables WHERE tablename ~ '^_c'")
+    else:
+        statement = "SELECT table_schema, table_name FROM information_schema.tables WHERE table_schema = database()"
+        rows = await db.fetch_rows(statement)
+    return [db.quote_name(*row) for row in rows if row[1].startswith(_OWN_PREFIX) and row[1] != RECORD_TABLE]
+
+
+async def release_source(db: Database, record: MigrationRecord) -> None:
+    """Drop the replication slot and the publication."""
+    if record.follow and is_postgresql(db):
+        await ReplicationSlot(record.slot, record.publication or record.slot, not record.publication).drop(db)
+
+
+async def remove_state_tables(records: RecordTable) -> None:
+    """Drop all that is ours in the sink, except the record."""
+    db = records.db
+    await remove_guards(records)
+    for quoted in await list_state_tables(db):
+        await db.execute(f"DROP TABLE IF EXISTS {quoted}")
+    if is_postgresql(db):
+        await db.execute(f"DROP SCHEMA IF EXISTS {STATE_SCHEMA}")

@@ -1,0 +1,204 @@
+"""Takes the foreign keys and triggers of the sink out of force for the load, and restores them.
+
+The owner of a table may not turn off its foreign keys, so they are dropped. MySQL cannot disable a trigger either. Each
+statement that restores something is stored in the record first. Each function looks at what the catalogue has now, so
+it can be repeated after a crash.
+
+For the time of the load, tables and columns also get the source's spelling of their names.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+from collections.abc import Sequence
+
+from collect_node.plugin import Permanent
+from plugins.migration.record import MigrationRecord, RecordTable, SuspendedRule, is_postgresql
+from plugins.sql.database import PLACEHOLDER, Database
+from plugins.structure.plan import Finding, StructurePlan, TablePair
+from plugins.table_names import ALL_SCHEMAS
+
+_POSTGRESQL_RULES = f"""
+WITH named AS (SELECT to_regclass(name) AS root FROM unnest({PLACEHOLDER}::text[]) AS name),
+loaded AS (SELECT root AS relation FROM named UNION SELECT relid FROM named, pg_partition_tree(root)),
+rules(kind, relation, name, suspend, restore, validate) AS (
+  SELECT 'foreign-key', conrelid, conname, format('DROP CONSTRAINT %I', conname),
+         format('ADD CONSTRAINT %I %s', conname, pg_get_constraintdef(c.oid))
+           || CASE WHEN convalidated AND relkind <> 'p' THEN ' NOT VALID' ELSE '' END
+           || coalesce(format('; COMMENT ON CONSTRAINT %I ON %s IS ', conname, conrelid::regclass)
+                       || quote_literal(obj_description(c.oid, 'pg_constraint')), ''),
+         CASE WHEN convalidated THEN format('VALIDATE CONSTRAINT %I', conname) END
+  FROM pg_constraint AS c JOIN pg_class ON pg_class.oid = conrelid
+  WHERE contype = 'f' AND conparentid = 0 AND (conrelid IN (TABLE loaded) OR confrelid IN (TABLE loaded))
+  UNION ALL
+  SELECT lower(word), relation, name, format('DISABLE %s %I', word, name),
+         format('ENABLE %s%s %I', CASE state WHEN 'A' THEN 'ALWAYS ' WHEN 'R' THEN 'REPLICA ' END, word, name), NULL
+  FROM (SELECT 'TRIGGER', tgrelid, tgname, tgenabled FROM pg_trigger WHERE NOT tgisinternal AND tgname !~ '^_collect_'
+        UNION ALL SELECT 'RULE', ev_class, rulename, ev_enabled FROM pg_rewrite) AS hooks(word, relation, name, state)
+  WHERE state <> 'D' AND relation IN (TABLE loaded))
+SELECT kind, nspname::text, relname::text, name::text, prefix || suspend, prefix || restore,
+       coalesce(prefix || validate, '')
+FROM rules JOIN pg_class ON pg_class.oid = relation JOIN pg_namespace ON pg_namespace.oid = relnamespace,
+     format('ALTER TABLE %s%s ', CASE WHEN kind <> 'foreign-key' THEN 'ONLY ' END, relation::regclass) AS prefix
+ORDER BY 1, 2, 3, 4"""
+_MYSQL_KEYS = """
+SELECT table_name, constraint_name, referenced_table_name FROM information_schema.referential_constraints
+WHERE constraint_schema = database()"""
+_MYSQL_TRIGGERS = """
+SELECT event_object_table, trigger_name, definer = current_user() OR EXISTS (
+  SELECT 1 FROM information_schema.user_privileges WHERE privilege_type IN ('SUPER', 'SET_USER_ID', 'SET USER')
+  AND replace(grantee, '''', '') = current_user())
+FROM information_schema.triggers WHERE trigger_schema = database() ORDER BY action_order"""
+
+
+def locate_sink_table(db: Database, table: TablePair) -> tuple[str | None, str]:
+    """Return the schema and the name that a table has in the sink before and after the load."""
+    return db.locate_table(ALL_SCHEMAS if is_postgresql(db) else None, table.sink)
+
+
+def locate_loaded_table(db: Database, table: TablePair) -> tuple[str | None, str]:
+    """Return the schema and the name that a table has in the sink during the load."""
+    schema, name = locate_sink_table(db, table)
+    spellings = (table.source, db.locate_table(ALL_SCHEMAS, table.source)[1])
+    return schema, next((other for other in spellings if other.casefold() == name.casefold()), name)
+
+
+async def suspend_rules(records: RecordTable, record: MigrationRecord) -> None:
+    """Make the sink ready for a load."""
+    db = records.db
+    async with db.combine_statements():
+        await _rename_tables(db, record.plan.tables, for_load=False)
+        active = await _list_active_rules(db, record.plan)
+        known = {rule.identity for rule in record.suspended}
+        record.suspended += [rule for rule in active if rule.identity not in known]
+        await records.write_record(record)
+        for rule in active:
+            await db.execute(rule.suspend)
+        await _rename_tables(db, record.plan.tables, for_load=True)
+
+
+async def restore_rules(db: Database, record: MigrationRecord) -> None:
+    """Undo `suspend_rules`. New writes must then obey the foreign keys; `validate_rules` checks the loaded rows."""
+    async with db.combine_statements():
+        await _rename_tables(db, record.plan.tables, for_load=False)
+        active = {rule.identity for rule in await _list_active_rules(db, record.plan)}
+        for rule in record.suspended:
+            if rule.identity in active:
+                continue
+            if is_postgresql(db):
+                await db.execute(rule.restore)
+            else:
+                await _restore_mysql_rule(db, rule)
+
+
+async def validate_rules(db: Database, record: MigrationRecord) -> list[Finding]:
+    """Check the rows against the restored foreign keys, except those whose orphans the user has accepted."""
+    waived = {(entry.kind, entry.table, entry.name) for entry in record.plan.expected if not entry.is_in_force}
+    problems = []
+    for rule in record.suspended:
+        if not rule.validate or rule.identity in waived:
+            continue
+        try:
+            reason = "some rows have no parent" if await db.fetch_rows(rule.validate) else ""
+        except Permanent as error:
+            if error.code != "refused":
+                raise
+            reason = db.describe_refusal(error)
+        if reason:
+            subject = f"{rule.table}.{rule.name}"
+            problems.append(Finding("obstacle", "orphans", subject, reason, "correct these rows"))
+    return problems
+
+
+async def _rename_tables(db: Database, tables: Sequence[TablePair], *, for_load: bool) -> None:
+    for table in tables:
+        schema, usual = locate_sink_table(db, table)
+        loaded = locate_loaded_table(db, table)[1]
+        old, new = (usual, loaded) if for_load else (loaded, usual)
+        if old != new and new not in await db.list_tables(schema):
+            await db.rename_table(schema, old, new)
+        pairs = [pair for pair in table.columns.items() if db.fold_case(pair[0]) != db.fold_case(pair[1])]
+        if not pairs or (described := await db.describe_table(schema, new)) is None:
+            continue
+        for pair in pairs:
+            before, after = reversed(pair) if for_load else pair
+            if after not in described.columns:
+                names = f"{db.quote_name(before)} TO {db.quote_name(after)}"
+                await db.execute(f"ALTER TABLE {db.quote_table(schema, new)} RENAME COLUMN {names}")
+
+
+async def _list_active_rules(db: Database, plan: StructurePlan) -> list[SuspendedRule]:
+    if not is_postgresql(db):
+        names = {table.sink for table in plan.tables}
+        return [*await _list_mysql_keys(db, names), *await _list_mysql_triggers(db, names)]
+    quoted = [db.quote_table(*locate_sink_table(db, table)) for table in plan.tables]
+    [[path]] = await db.fetch_rows("SELECT current_setting('search_path')")
+    await db.execute("SET LOCAL search_path = pg_catalog")  # so that the statements name all schemas
+    rows = await db.fetch_rows(_POSTGRESQL_RULES, quoted)
+    await db.fetch_rows(f"SELECT set_config('search_path', {PLACEHOLDER}, true)", path)
+    return [
+        SuspendedRule(
+            kind=kind, table=db.qualify_table(schema, table), name=name, suspend=suspend, restore=restore,
+            validate=validate,
+        )
+        for kind, schema, table, name, suspend, restore, validate in rows
+    ]  # fmt: skip
+
+
+async def _list_mysql_keys(db: Database, tables: set[str]) -> list[SuspendedRule]:
+    rules = []
+    for table, name, parent in await db.fetch_rows(_MYSQL_KEYS):
+        if tables.isdisjoint((table, parent)):
+            continue
+        quoted = db.quote_name(table)
+        [[_, text]] = await db.fetch_rows(f"SHOW CREATE TABLE {quoted}")
+        start = f"CONSTRAINT {db.quote_name(name)} FOREIGN KEY "
+        clauses = [line.strip().removesuffix(",") for line in text.split("\n") if line.strip().startswith(start)]
+        if len(clauses) != 1:
+            problem = f"the foreign key {name} of table {table} cannot be saved"
+            raise Permanent(f"{db.label}: {problem}; drop it, and add it after the migration", code="query")
+        rule = SuspendedRule(
+            kind="foreign-key",
+            table=table,
+            name=name,
+            suspend=f"ALTER TABLE {quoted} DROP FOREIGN KEY {db.quote_name(name)}",
+            restore=f"ALTER TABLE {quoted} ADD {clauses[0]}",
+            validate=await _build_orphan_query(db, table, name),
+        )
+        rules.append(rule)
+    return rules
+
+
+async def _build_orphan_query(db: Database, table: str, key: str) -> str:
+    """MySQL validates a foreign key only by copying its table, so a query stands in for that."""
+    rows = [row for row in await db.read_foreign_keys(None, table, incoming=False) if row[0] == key]
+    parent = db.quote_table(rows[0][1], rows[0][2])
+    pairs = [(f"child.{db.quote_name(row[3])}", f"parent.{db.quote_name(row[4])}") for row in rows]
+    given = " AND ".join(f"{column} IS NOT NULL" for column, _ in pairs)
+    same = " AND ".join(f"{referenced} = {column}" for column, referenced in pairs)
+    is_orphan = f"{given} AND NOT EXISTS (SELECT 1 FROM {parent} AS parent WHERE {same})"
+    return f"SELECT 1 FROM {db.quote_name(table)} AS child WHERE {is_orphan} LIMIT 1"
+
+
+async def _list_mysql_triggers(db: Database, tables: set[str]) -> list[SuspendedRule]:
+    rules = []
+    for table, name, may_create in await db.fetch_rows(_MYSQL_TRIGGERS):
+        if table not in tables:
+            continue
+        if not may_create:
+            problem = f"the trigger {name} must be dropped for the load, but only its definer can create it again"
+            raise Permanent(f"{db.label}: {problem}; connect as that user", code="permission")
+        [[_, sql_mode, text, *_]] = await db.fetch_rows(f"SHOW CREATE TRIGGER {db.quote_name(name)}")
+        drop = f"DROP TRIGGER {db.quote_name(name)}"
+        rules.append(
+            SuspendedRule(kind="trigger", table=table, name=name, suspend=drop, restore=text, sql_mode=sql_mode)
+        )
+    return rules
+
+
+async def _restore_mysql_rule(db: Database, rule: SuspendedRule) -> None:
+    [[usual]] = await db.fetch_rows("SELECT @@sql_mode")
+    settings = f"SET sql_mode = {PLACEHOLDER}, foreign_key_checks = {PLACEHOLDER}"
+    await db.execute(settings, usual if rule.sql_mode is None else rule.sql_mode, 0)
+    try:
+        await db.execute(rule.restore)
+    finally:
+        await db.execute(settings, usual, 1)

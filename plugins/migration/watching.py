@@ -1,0 +1,183 @@
+"""Notices which rows of a database change, so that the cut-over compares only these.
+
+`LogWatch` reads the source's log on a connection of its own. So a change that the copy has lost is still compared.
+`ChecksumWatch` serves the tables that no log covers. It can only tell that a table has changed.
+"""
+
+import asyncio
+import dataclasses
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from collect_node.plugin import CollectContext, Permanent, Record, Rejected
+from collect_node.plugin.changes import CHANGE, ChangePosition, TableState
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.values import to_json_value
+from plugins.changes.log import CatalogChange, Change, Commit, LogSource
+from plugins.mysql.position import BinlogPosition
+from plugins.sql.database import Database, TableName
+
+MAX_KEYS = 200_000
+"""A table with more changed rows is compared whole. A key takes about 400 bytes of memory."""
+READ_SECONDS = 0.05
+"""How long one read waits for the log. `LogWatch.drain` waits for that read."""
+
+
+class ChangedRow(NamedTuple):
+    """`key`: its fields in their JSON form. `exists`: the source had the row after its last known change."""
+
+    key: Record
+    exists: bool
+
+
+@dataclasses.dataclass
+class ChangedRows:
+    """What must be compared again: some `rows` of each table, by `identify_key`, and some `tables` as a whole."""
+
+    rows: dict[str, dict[bytes, ChangedRow]] = dataclasses.field(default_factory=dict)
+    tables: set[str] = dataclasses.field(default_factory=set)
+
+    def add_row(self, table: str, row: ChangedRow) -> None:
+        if table not in self.tables:
+            rows = self.rows.setdefault(table, {})
+            rows[identify_key(row.key)] = row
+            if len(rows) > MAX_KEYS:
+                self.add_table(table)
+
+    def add_table(self, table: str) -> None:
+        self.tables.add(table)
+        self.rows.pop(table, None)
+
+    def has_row(self, table: str, key: Record) -> bool:
+        return table in self.tables or identify_key(key) in self.rows.get(table, ())
+
+    def list_tables(self) -> set[str]:
+        return self.tables | self.rows.keys()
+
+
+def identify_key(key: Record) -> bytes:
+    return to_json(dict(sorted(key.items())))
+
+
+def to_log_order(position: Any) -> Any:
+    """Turn the `log` of a `ChangePosition` into a value that can be compared with others of the same server."""
+    return position if isinstance(position, int) else msgspec.convert(position, BinlogPosition).offset
+
+
+class LogWatch:
+    """Collects the keys of the changed rows of some tables, from `start` on.
+
+    Attributes:
+        changes: What has changed. The caller may replace it between two calls of `drain`.
+        last_change: A result of `to_log_order`. A copy that has reached it has all changes so far.
+
+    """
+
+    last_change: Any
+
+    def __init__(self, source: LogSource[Any], tables: Collection[str]) -> None:
+        self._source = source
+        self._tables = frozenset(tables)
+        self._position = ChangePosition(log=None)
+        self._turn = asyncio.Lock()
+        self._reader: asyncio.Task[None] | None = None
+        self._has_uncommitted = False
+        self._needs_catalog = False
+        self.changes = ChangedRows()
+
+    async def start(self, context: CollectContext) -> None:
+        """Begin at the end of the log, and keep reading until `close`. All earlier changes are visible afterwards."""
+        self._position = await self._source.open_log(context, None)
+        self.last_change = to_log_order(self._position.log)
+        await self._read_catalog()
+        await self._source.wait_until_visible()
+        self._reader = asyncio.create_task(self._read_forever())
+
+    async def close(self) -> None:
+        if self._reader is not None:
+            self._reader.cancel()
+            await asyncio.gather(self._reader, return_exceptions=True)
+        await self._source.shutdown()
+
+    async def drain(self) -> None:
+        """Read the log up to its present end. Raises CollectError if any part of it could not be read."""
+        async with self._turn:
+            if self._reader is not None and self._reader.done():
+                self._reader.result()
+            end = await self._source.find_log_end()
+            while not self._source.has_reached(self._position.log, end):
+                await self._read_events()
+            await self._read_catalog()
+            await self._source.wait_until_visible()
+
+    async def _read_forever(self) -> None:
+        while True:
+            async with self._turn:
+                await self._read_events()
+            await asyncio.sleep(0)
+
+    async def _read_events(self) -> None:
+        events, _ = await self._source.read_events(READ_SECONDS)
+        for event in events:
+            if isinstance(event, Commit):
+                self._position.log = event.position
+                if self._has_uncommitted:
+                    self.last_change = to_log_order(event.position)
+                self._has_uncommitted = False
+            elif isinstance(event, CatalogChange):
+                self._needs_catalog = True
+            elif event.table in self._tables:
+                self._has_uncommitted = True
+                if isinstance(event, Change) and (row := _identify_changed_row(event)):
+                    self.changes.add_row(event.table, row)
+                else:
+                    self.changes.add_table(event.table)
+        if events and isinstance(events[-1], Commit):
+            await self._source.confirm_position(self._position.log)
+            if self._needs_catalog:
+                await self._read_catalog()
+
+    async def _read_catalog(self) -> None:
+        """The catalogue shows the changes that the log does not describe row by row."""
+        self._needs_catalog = False
+        states = self._position.tables
+        known = {name: state.version for name, state in states.items()}
+        described = await self._source.list_tables(self._tables.__contains__, known)
+        for name in sorted(self._tables):
+            info = described.get(name)
+            if info is None or info.problem:
+                reason = info.problem if info else "the source no longer has it"
+                raise Permanent(f"the changes of table {name} cannot be followed: {reason}", code="table")
+            if info.reload or info.alter:
+                self.changes.add_table(name)
+            states[name] = TableState(version=info.version, live=True)
+
+
+def _identify_changed_row(change: Change) -> ChangedRow | None:
+    record = change.record
+    key = change.schema.key
+    if isinstance(record, Rejected) or not key or not all(name in record for name in key):
+        return None
+    return ChangedRow({name: to_json_value(record[name]) for name in key}, record[CHANGE] != "delete")
+
+
+class ChecksumWatch:
+    """Lets the server compute a checksum of the rows of some `tables`, each of which has a label."""
+
+    def __init__(self, db: Database, tables: Mapping[str, TableName]) -> None:
+        self._db = db
+        self._tables = tables
+        self._checksums: dict[str, str] = {}
+
+    async def take_changed_tables(self) -> set[str]:
+        """Return the labels of the tables that have changed since the last call."""
+        db = self._db
+        before = self._checksums
+        self._checksums = {}
+        for label, place in self._tables.items():
+            self._checksums[label] = ""
+            if described := await db.describe_table(*place):
+                self._checksums[label] = await db.digest_table(db.quote_table(*place), [*described.columns.values()])
+        return {label for label, checksum in self._checksums.items() if before.get(label) != checksum}
