@@ -83,9 +83,11 @@ def build_twin_error(kind: str, new: str, existing: str) -> Permanent:
     )
 
 
-def _holds_plain_text(field: Field | None) -> bool:
+def holds_plain_text(field: Field | None) -> bool:
     """Check whether a field is a text column of a table or a CSV file. A string of a JSON document is not."""
-    return field is not None and field.type.kind == "text" and (not field.inferred or bool(field.null_texts))
+    if field is None or field.type.kind != "text":
+        return False
+    return not field.inferred or bool(field.null_texts) or (field.native or ("",))[0] == "sqlite"
 
 
 def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
@@ -221,7 +223,7 @@ class SchemaEvolution:
 
     def _parses_json(self, field: Field | None, column: Field) -> bool:
         is_chosen = column.name in self._fixed or column.name in self._overrides
-        return is_chosen and column.type.kind == "json" and _holds_plain_text(field)
+        return is_chosen and column.type.kind == "json" and holds_plain_text(field)
 
     def _converts_text_key(self, name: str, field: Field | None, column: Field) -> bool:
         is_text = field is None or field.type.kind == "text"

@@ -57,6 +57,7 @@ class FieldComparer:
         is_padded: The column is a CHAR, so trailing spaces mean nothing.
         is_spelled: The copy holds text, so it cannot tell the number 1 from the text "1".
         holds_json_text: The copy holds a JSON or nested value as its JSON text, in which a string has its quotes.
+        is_parsed: The source has text, and the copy the JSON value that it spells. A string there is no object.
         is_dynamic: The copy has a type for each value, and only one kind of null.
 
     """
@@ -69,6 +70,7 @@ class FieldComparer:
     is_padded: bool = False
     is_spelled: bool = False
     holds_json_text: bool = False
+    is_parsed: bool = False
     is_dynamic: bool = False
 
     def __post_init__(self) -> None:
@@ -79,7 +81,7 @@ class FieldComparer:
     def convert_column(self, values: "pa.ChunkedArray | list[Any]", *, is_source: bool) -> ColumnPair:
         """Convert an Arrow column, or values in either form."""
         typed = None
-        if self.holds_json_text and not is_source:
+        if self.is_parsed if is_source else self.holds_json_text:
             values = _mark_json_texts(values)
         classes = {*map(type, values)} - {type(None)} if isinstance(values, list) and not self._is_text else {object}
         with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):

@@ -14,6 +14,7 @@ from collect_node.plugin import Batch, Columns, Field, JsonText, Type, types
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import RowSelection, StoredCopy
+from collect_node.plugin.evolution import holds_plain_text
 from collect_node.plugin.tables import DELETED_AT
 from plugins.diff.columns import ColumnPair, FieldComparer
 
@@ -73,6 +74,7 @@ class RowLayout:
         compared = _choose_type(given, column)
         holds_json_text = column.kind == "text" and compared.kind in ("json", *types.NESTED_KINDS)
         is_text = "text" in (column.kind, compared == types.JSON and given.type.kind)
+        is_parsed = column.kind == "json" and holds_plain_text(given) and not given.null_texts
         null_texts = () if copy.null_text is None else (copy.null_text,)
         return FieldComparer(
             name,
@@ -81,8 +83,9 @@ class RowLayout:
             self.substitutes,
             null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
             is_padded=compared == types.TEXT and bool(stored and stored.is_padded),
-            is_spelled=copy.null_text is not None or (is_text and not holds_json_text),
+            is_spelled=copy.null_text is not None or (is_text and not (holds_json_text or is_parsed)),
             holds_json_text=holds_json_text,
+            is_parsed=is_parsed,
             is_dynamic=not copy.has_columns and copy.null_text is None,
         )
 

@@ -30,7 +30,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.context import SITE
 from collect_node.plugin.data import EncodedRows
-from collect_node.plugin.evolution import SchemaEvolution, transpose_records
+from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
@@ -123,6 +123,7 @@ class TableFitter(SinkPart):
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
+            fields = await self._declare_json_texts(plan, stored, declared, fields)
             if self.schemas.site:
                 fields = await self._restrict_site_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
@@ -148,6 +149,16 @@ class TableFitter(SinkPart):
         if self.schemas.site:
             raise Retryable(f"table {plan.name}: other sites are changing its columns", code="conflict")
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    async def _declare_json_texts(
+        self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]
+    ) -> list[Field]:
+        """Let the user's JSON columns parse the text columns of SQLite, whose types count as inferred."""
+        fold = self.db.fold_case
+        texts = {fold(field.name) for field in declared.fields if field.native and holds_plain_text(field)}
+        if parsed := texts & {fold(column.name) for column in stored if column.type.kind == "json"}:
+            parsed &= await self.ownership.find_fixed_columns(plan.name)
+        return [replace(field, inferred=False) if fold(field.name) in parsed else field for field in fields]
 
     def _can_pass_through(self, evolution: SchemaEvolution, batch: Batch, declared: Schema) -> bool:
         """`declared`: the schema as the source has it, with the types that this database lacks."""

@@ -147,6 +147,8 @@ PAIRS: list[tuple[str, Any, str, list[Any], list[Any]]] = [
     ("uuid", "0000000a-0000-1000-8000-000000000001", "text", ["0000000A-0000-1000-8000-000000000001"], ["a", ""]),
     ("json", JsonText('{"a":1.0,"b":[1e2]}'), "json", [JsonText('{"b": [100], "a": 1}')], [{"a": True, "b": [100]}]),
     ("json", JsonText("0.10000000000000000001"), "json", [JsonText("1.0000000000000000001e-1")], [JsonText("0.1")]),
+    ("text", '{"a": 1}', "json", [JsonText('{"a":1.0}')], [JsonText('"{\\"a\\": 1}"')]),
+    ("text", '"1"', "json", [JsonText('"1"')], [JsonText("1")]),
     ("json", JsonText("null"), "json", [JsonText(" null")], [None, JsonText('"null"')]),
     ("list<decimal(4,2)>", ["1.50", None], "json", [JsonText("[1.5, null]")], [JsonText("[1.5]")]),
     ("text", "", "text", [""], [None, " "]),
