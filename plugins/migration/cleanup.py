@@ -17,7 +17,8 @@ FROM (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_namespace'::re
 WHERE objid >= 16384 AND coalesce(schema, '') !~ '^pg_' AND identity !~ '(^|[.])_collect(_|$)' AND NOT EXISTS (
   SELECT FROM pg_depend AS part
   WHERE part.classid = listed.classid AND part.objid = listed.objid AND part.objsubid = 0
-    AND (part.deptype = 'e' OR part.deptype IN ('i', 'a') AND part.refclassid IN ('pg_class'::regclass, 'pg_type'::regclass)))
+    AND (part.deptype = 'e'
+         OR part.deptype IN ('i', 'a') AND part.refclassid IN ('pg_class'::regclass, 'pg_type'::regclass)))
 ORDER BY type = 'schema', type = 'extension', type <> 'table', 1"""
 _MYSQL_OBJECTS = """
 SELECT IF(table_type IN ('VIEW', 'SEQUENCE'), table_type, 'TABLE'), table_name FROM information_schema.tables

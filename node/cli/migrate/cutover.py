@@ -36,7 +36,7 @@ class PendingRows:
         return bool(self._rounds)
 
     async def describe_lag(self) -> str:
-        """Say how far the copy is behind, and what a cut-over would compare now. Raises CommandError if it has failed."""
+        """Say how far the copy is behind, and what a cut-over would compare now. Raises CommandError."""
         await self._mirror.refresh()
         changes = self._watch.changes
         parts = [format_count(sum(map(len, changes.rows.values())), "row"), *sorted(changes.tables)]

@@ -21,7 +21,7 @@ from plugins.changes.log import LogSource
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import locate_sink_table
 from plugins.registry import Registry
-from plugins.sql.connection import connect_database
+from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema
 
@@ -56,7 +56,7 @@ def _name_system(url: str) -> str:
     with contextlib.suppress(addresses.InvalidAddress, ValueError):
         table = addresses.build_source(url, detect_database_format(url))
         if table["plugin"] == "sql" and "path" in table:
-            return detect_database_format(str(table["path"])) or table.get("engine") or "sqlite"
+            return SqlOptions(path=table["path"], engine=table.get("engine", "")).dialect.schemes[0]
     return ""
 
 

@@ -155,7 +155,7 @@ class MirrorProgress:
 
     async def wait_for_position(self, wanted: Any) -> None:
         """Wait until the sink has all tables, with the changes up to a result of `to_log_order`."""
-        while not (await self.refresh() and to_log_order(self.position.log) >= wanted):  # noqa: ASYNC110 -- a server
+        while not (await self.refresh() and to_log_order(self.position.log) >= wanted):
             await asyncio.sleep(POLL_SECONDS)
 
     async def _read_positions(self) -> list[ChangePosition]:

@@ -108,8 +108,9 @@ async def require_same_structure(db: Database, record: MigrationRecord) -> None:
     if present != record.definitions:
         changes = [f"it has got the {line:.150}" for line in sorted({*present} - {*record.definitions})]
         changes += [f"it has lost the {line:.150}" for line in sorted({*record.definitions} - {*present})]
+        shown = "; ".join(changes[:3]) or "a table has another number of similar objects"
         raise CommandError(
-            f"the schema of the source has changed since the plan: {'; '.join(changes[:3]) or 'an object was repeated'}. "
+            f"the schema of the source has changed since the plan: {shown}. "
             "Undo that and repeat the command, or give the migration up with --give-up and begin again"
         )
 

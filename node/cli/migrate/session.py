@@ -226,7 +226,7 @@ class MigrationSession:
 
     async def _hand_over_verdict(self) -> None:
         deadline = time.monotonic() + HANDOVER_SECONDS
-        while await self._records.is_cutover_requested() and time.monotonic() < deadline:  # noqa: ASYNC110 -- a server
+        while await self._records.is_cutover_requested() and time.monotonic() < deadline:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _finish_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:

@@ -1,0 +1,116 @@
+"""The plan of `collect migrate`, its questions, and giving up."""
+
+import contextlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from node.cli.app import run_command
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.cli.migrate.conftest import (
+    SHOP,
+    Gate,
+    create_sink,
+    dump_database,
+    list_problems,
+    read_report,
+    require_no_traces,
+    run_migration,
+    start_migration,
+)
+
+OLD_CLUB = """
+    CREATE TABLE Roles (Id INTEGER PRIMARY KEY, Name TEXT, Head INTEGER);
+    CREATE TABLE members (id INTEGER PRIMARY KEY, role INTEGER, settings TEXT, nickname TEXT);
+    CREATE TABLE cache (entry TEXT);
+    INSERT INTO Roles VALUES (1, 'editor', 5), (2, 'admin', NULL);
+    INSERT INTO members VALUES (5, 1, '{"dark": true}', 'ada')
+"""
+NEW_CLUB = """
+    CREATE TABLE roles (id serial PRIMARY KEY, name text UNIQUE, head int);
+    CREATE TABLE members (id serial PRIMARY KEY, role int REFERENCES roles DEFERRABLE, settings jsonb);
+    ALTER TABLE roles ADD CONSTRAINT led_by FOREIGN KEY (head) REFERENCES members;
+    COMMENT ON CONSTRAINT led_by ON roles IS 'it''s a circle';
+    CREATE FUNCTION reset() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.settings = NULL; RETURN NEW; END';
+    CREATE TRIGGER reset BEFORE INSERT ON members FOR EACH ROW EXECUTE FUNCTION reset();
+    CREATE TRIGGER unused BEFORE UPDATE ON members FOR EACH ROW EXECUTE FUNCTION reset();
+    ALTER TABLE members ENABLE ALWAYS TRIGGER reset, DISABLE TRIGGER unused;
+    INSERT INTO roles (name) VALUES ('admin'), ('editor'), ('guest')
+"""
+CHOICES = ("--exclude", "cache", "--accept", "column:members.nickname")
+
+
+def create_old_club() -> str:
+    with contextlib.closing(sqlite3.connect("club.db")) as db:
+        db.executescript(OLD_CLUB)
+    return "club.db"
+
+
+@pytest.mark.parametrize(
+    ("source", "sink"),
+    [
+        ("postgresql://me@old.invalid/shop", "mysql://me@new.invalid/shop"),
+        ("mysql://me@old.invalid/shop", "shop.db"),
+        ("shop.duckdb", "postgresql://me@new.invalid/shop"),
+        ("shop.csv", "postgresql://me@new.invalid/shop"),
+        ("mongodb://old.invalid/shop", "postgresql://me@new.invalid/shop"),
+    ],
+)
+def test_other_pairs_are_refused(source: str, sink: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("shop.duckdb").touch()
+    Path("shop.csv").touch()
+    assert run_command(["migrate", source, sink]) == 2
+    assert "`collect copy`" in capsys.readouterr().err
+
+
+def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) -> None:
+    source = create_old_club()
+    sink = create_sink(postgresql, NEW_CLUB)
+    before = dump_database(sink)
+    structure = dump_database(sink, "--schema-only")
+    report = read_report(source, sink, "--yes", code=1)
+    assert (report.verdict, sorted(list_problems(report))) == ("not ready", ["column:members.nickname", "table:cache"])
+    assert "Ready to migrate" in run_migration(source, sink, *CHOICES, "--dry-run")
+    assert "(roles: 3 rows)" in run_migration(source, sink, *CHOICES, code=2)
+    assert dump_database(sink) == before
+
+    report = read_report(source, sink, *CHOICES, "--yes")
+    assert (report.verdict, report.route, report.excluded) == ("safe to switch", "prepared", ["cache"])
+    assert [finding.name for finding in report.accepted] == ["column:members.nickname"]
+    assert dump_database(sink, "--schema-only") == structure
+    assert run_psql(sink, "SELECT * FROM roles ORDER BY id") == ["1|editor|5", "2|admin|"]
+    assert run_psql(sink, "SELECT settings -> 'dark' FROM members") == ["true"]
+    assert run_psql(sink, "INSERT INTO members (settings) VALUES ('1') RETURNING id, settings") == ["6|"]
+
+
+def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
+    source = create_old_club()
+    sink = create_sink(postgresql, NEW_CLUB)
+    before = dump_database(sink, "--schema-only")
+    gate = Gate(sink)
+    gate.close_at("_collect_migration_guard")
+    with start_migration(source, sink, *CHOICES, "--yes") as migration:
+        migration.wait_for(gate.is_holding)
+        assert run_psql(sink, "SELECT conname FROM pg_constraint WHERE contype = 'f'") == []
+    gate.open()
+    assert read_report(source, sink, "--give-up").verdict == "given up"
+    gate.remove()
+    assert dump_database(sink, "--schema-only") == before
+
+
+def test_a_change_of_the_schema_stops_it_and_giving_up_leaves_nothing(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical, "CREATE TABLE others (id int); INSERT INTO others VALUES (1)")
+    before = dump_database(sink)
+    run_migration(source, source.replace("127.0.0.1", "localhost"), "--yes", code=2)
+    with start_migration(source, sink, "--follow") as migration:
+        migration.wait_until_ready()
+        run_psql(source, "CREATE INDEX by_total ON orders (total); UPDATE orders SET total = 1 WHERE id = 1")
+        run_migration(source, sink, "--cut-over", code=1)
+        assert "schema of the source has changed" in migration.wait_for_end(1)
+    assert "--yes" in run_migration(source, sink, "--give-up", code=2)
+    run_migration(source, sink, "--give-up", "--yes")
+    assert dump_database(sink) == before
+    assert run_psql(source, "TABLE pg_publication") == []
+    require_no_traces(source)

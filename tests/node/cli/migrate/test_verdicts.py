@@ -1,0 +1,179 @@
+"""When `collect migrate` says "safe to switch". pg_dump and plain queries judge the result."""
+
+import pytest
+
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.cli.migrate.conftest import (
+    SHOP,
+    SHOP_WRITES,
+    Gate,
+    create_sink,
+    dump_database,
+    list_problems,
+    read_report,
+    require_no_traces,
+    run_application,
+    run_migration,
+    start_migration,
+)
+from tests.plugins.databases import ScratchDatabase
+from tests.repetitions import IS_CAMPAIGN
+
+STEPS = {
+    "prepare": "CREATE TABLE public.orders",
+    "load": "CREATE TABLE .*_collect_[0-9a-f]{16}",
+    "index": "CREATE INDEX by_customer",
+    "compare": "CREATE TRIGGER _collect_migration_guard",
+    "cut over": "FOREIGN KEY",
+    "validate": "VALIDATE CONSTRAINT",
+    "verdict": "DROP FUNCTION",
+    "clean up": "DROP SCHEMA IF EXISTS _collect",
+}
+"""A statement of each step."""
+FORUM = (
+    "CREATE TABLE Topics (id int AUTO_INCREMENT PRIMARY KEY, title varchar(40), views int)",
+    "CREATE TABLE tokens (code char(32) PRIMARY KEY, uses int)",
+    """CREATE TABLE posts (id int AUTO_INCREMENT PRIMARY KEY, topic int, body text,
+    CONSTRAINT about FOREIGN KEY (topic) REFERENCES Topics (id) ON DELETE CASCADE)""",
+)
+FORUM_ROWS = (
+    "INSERT INTO Topics SELECT seq, md5(seq), 0 FROM seq_1_to_300",
+    "INSERT INTO tokens SELECT md5(seq), 0 FROM seq_1_to_20",
+    "INSERT INTO posts SELECT seq, seq % 300 + 1, md5(seq) FROM seq_1_to_2000",
+)
+FORUM_WRITES = (
+    "INSERT INTO Topics (title, views) VALUES ('{n}', 0)",
+    "UPDATE Topics SET views = views + 1 WHERE id % 50 = {n} % 50",
+    "UPDATE tokens SET uses = uses + 1 WHERE code = md5({n} % 20)",
+    "DELETE FROM Topics WHERE id = {n} % 100",
+)
+FORUM_QUERIES = (
+    "SELECT id, title, views FROM {topics} ORDER BY id",
+    "SELECT replace(concat(code, ''), '-', '') AS code, uses FROM tokens ORDER BY 1",
+    "SELECT id, topic, body FROM posts ORDER BY id",
+)
+
+
+def test_a_live_application_is_moved_although_the_command_is_killed(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical)
+    with run_application(source, SHOP_WRITES), start_migration(source, sink, "--follow") as first:
+        first.wait_until_ready()
+        first.kill()
+    with start_migration(source, sink, "--follow") as second:
+        with run_application(source, SHOP_WRITES):
+            second.wait_until_ready()
+            run_psql(source, "DELETE FROM orders WHERE id % 9 = 0; TRUNCATE tags")
+        report = read_report(source, sink, "--cut-over")
+        assert "Safe to switch" in second.wait_for_end(0)
+    assert (report.verdict, report.followed) == ("safe to switch", True)
+    assert dump_database(sink) == dump_database(source)
+    require_no_traces(source)
+
+
+def test_planted_faults_never_get_safe_to_switch(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical)
+    gate = Gate(sink)
+    with start_migration(source, sink, "--follow") as migration:
+        migration.wait_until_ready()
+        run_psql(sink, "UPDATE customers SET profile = '\"{}\"' WHERE id = 7")  # after the comparison
+        run_psql(source, "UPDATE orders SET total = 5 WHERE id = 1")
+        report = read_report(source, sink, "--cut-over", code=1)
+        assert "id = 7 in profile" in migration.wait_for_end(1)
+    assert (report.verdict, list_problems(report)) == ("not safe to switch", ["rows:customers"])
+    assert "--yes" in run_migration(source, sink, "--cut-over", code=2)
+
+    gate.close_at(STEPS["cut over"])
+    with start_migration(source, sink, "--cut-over", "--yes", "-o", "json") as migration:
+        migration.wait_for(gate.is_holding)
+        run_psql(source, "UPDATE tags SET uses = 0 WHERE uses = 3; INSERT INTO audit.events VALUES ('late')")
+        run_psql(sink, "ALTER TABLE orders DROP CONSTRAINT positive")
+        gate.open()
+        report = migration.read_report(1)
+    assert list_problems(report) == ["constraint:orders.positive", "late-write:audit.events", "late-write:tags"]
+
+    run_psql(sink, "ALTER TABLE orders ADD CONSTRAINT positive CHECK (total > 0)")
+    run_migration(source, sink, "--cut-over")
+    gate.remove()
+    assert dump_database(sink) == dump_database(source)
+    require_no_traces(source)
+
+
+def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:
+    source = create_database(postgresql, SHOP)
+    sink = create_sink(postgresql)
+    gate = Gate(sink)
+    gate.close_at(STEPS["cut over"])
+    with start_migration(source, sink, "-o", "json") as migration:
+        migration.wait_for(gate.is_holding)
+        run_psql(source, "UPDATE orders SET total = total + 1 WHERE id = 2999")
+        gate.open()
+        assert list_problems(migration.read_report(1)) == ["late-write:orders"]
+    assert "holds as of the comparison" in run_migration(source, sink, "--yes")
+    gate.remove()
+    assert dump_database(sink) == dump_database(source)
+
+
+@pytest.mark.parametrize("follows", [False, True] if IS_CAMPAIGN else [False], ids=lambda on: "follow" * on or "once")
+@pytest.mark.parametrize("step", STEPS if IS_CAMPAIGN else ["validate"])
+def test_the_same_command_continues_after_a_kill(postgresql_logical: str, step: str, follows: bool) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical)
+    gate = Gate(sink)
+    gate.close_at(STEPS[step])
+    with start_migration(source, sink, *["--follow"] * follows) as migration:
+        migration.wait_for(lambda: gate.is_holding() or "Ready to cut over" in migration.read_text())
+        if not gate.is_holding():
+            run_psql(source, SHOP_WRITES[1])
+            with start_migration(source, sink, "--cut-over"):
+                migration.wait_for(gate.is_holding)
+        has_switched = "Safe to switch" in migration.read_text()
+    gate.open()
+    if follows and not has_switched:
+        run_psql(source, ";".join(SHOP_WRITES).format(n=7))
+    assert "Safe to switch" in run_migration(source, sink, *["--cut-over"] * follows)
+    gate.remove()
+    assert dump_database(sink) == dump_database(source)
+    require_no_traces(source)
+
+
+def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: str) -> None:
+    source = ScratchDatabase(mariadb)
+    source.run(*FORUM, *FORUM_ROWS)
+    sink = create_sink(
+        postgresql,
+        """
+        CREATE TABLE topics (id serial PRIMARY KEY, title text, views bigint);
+        CREATE TABLE tokens (code uuid PRIMARY KEY, uses int);
+        CREATE TABLE posts (id serial PRIMARY KEY, topic int REFERENCES topics ON DELETE CASCADE, body text);
+        INSERT INTO topics VALUES (99999, 'seed')
+        """,
+    )
+    structure = dump_database(sink, "--schema-only")
+    with start_migration(source.url, sink, "--follow", "--yes") as migration:
+        with run_application(source.url, FORUM_WRITES):
+            migration.wait_until_ready()
+            source.run("UPDATE tokens SET uses = uses + 1", "DELETE FROM Topics WHERE id = 200")
+        run_migration(source.url, sink, "--cut-over")
+        migration.wait_for_end(0)
+    for query in FORUM_QUERIES:
+        rows = source.fetch_rows(query.format(topics="Topics"))
+        assert run_psql(sink, query.format(topics="topics")) == ["|".join(map(str, row.values())) for row in rows]
+    assert dump_database(sink, "--schema-only") == structure
+
+
+def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str) -> None:
+    source = ScratchDatabase(mariadb)
+    source.run(*FORUM, *FORUM_ROWS)
+    sink = ScratchDatabase(mariadb)
+    sink.run(*FORUM, "CREATE TRIGGER shout BEFORE INSERT ON posts FOR EACH ROW SET NEW.body = upper(NEW.body)")
+    with start_migration(source.url, sink.url, "--follow") as migration:
+        with run_application(source.url, FORUM_WRITES):
+            migration.wait_until_ready()
+        run_migration(source.url, sink.url, "--cut-over")
+        migration.wait_for_end(0)
+    for query in (*FORUM_QUERIES, "SHOW CREATE TABLE posts", "SHOW CREATE TABLE Topics"):
+        assert sink.fetch_rows(query.format(topics="Topics")) == source.fetch_rows(query.format(topics="Topics"))
+    assert len(sink.fetch_rows("SHOW TABLES")) == 3
+    assert sink.fetch_rows("INSERT INTO posts (body) VALUES ('a') RETURNING body") == [{"body": "A"}]
