@@ -56,6 +56,7 @@ nav:
           - Sample databases: guides/setup.md
           - Database to lake: guides/database-to-lake.md
           - Keep a copy up to date: guides/keep-up-to-date.md
+          - Move an application to PostgreSQL: guides/move-an-application.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
           - Python and notebooks: guides/python-and-notebooks.md
@@ -71,6 +72,7 @@ nav:
           - Several tables in one task: streams.md
           - Change data capture: changes.md
           - Compare a copy with its source: diff.md
+          - Migrate a database: migrate.md
           - Cursors and state: state.md
           - Scheduling: scheduling.md
           - Read here, write there: placement.md

@@ -11,7 +11,10 @@ DOCS = ROOT / "docs"
 PLUGIN = ROOT / "examples" / "plugin"
 DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
 ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
-JOBS = [("database-to-lake", "api-to-database", "files-to-database"), ("keep-up-to-date", "many-hosts")]
+JOBS = [
+    ("database-to-lake", "api-to-database", "files-to-database"),
+    ("move-an-application", "keep-up-to-date", "many-hosts"),
+]
 """The guides that begin with setup.md, in groups that run side by side."""
 TUTORIALS = [
     *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
