@@ -36,8 +36,8 @@ FINAL_COMMANDS = ("collect-node(?! --verify)|collect (cluster drain|token re.*-n
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
 CONNECTORS = "collect (connectors (install .*--package|show tap-mysql)|submit tap.toml)"
 """`make connectors` runs these, with the real packages."""
-COPY = "collect copy"
-"""These need database servers and no mesh. `collect copy` has tests of its own."""
+COPY = "collect (copy|migrate)"
+"""These need database servers and no mesh. They have tests of their own."""
 PREREQUISITES = {
     "(pause|cancel|set) weather": ["task delete weather --yes", "submit slow.toml"],
     "resume weather": ["task pause weather"],

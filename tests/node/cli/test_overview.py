@@ -17,7 +17,7 @@ def test_help_lists_every_top_level_command_and_the_first_group_fits_one_screen(
     lines = capsys.readouterr().out.splitlines()
     listed = [line.split()[0] for line in lines if line.startswith("  ") and line[2] != " "]
     assert sorted(listed) == sorted(name for name in NAMES if " " not in name)
-    assert len(listed) <= 28
+    assert len(listed) <= 29
     assert max(map(len, lines)) < 80
     assert lines.index(f"{list(OVERVIEW)[1]}:") <= 24
 
