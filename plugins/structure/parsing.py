@@ -23,7 +23,7 @@ _HARMLESS_WITH_VALUE = ("CHARACTER SET", "SRID", "STORAGE", "COLUMN_FORMAT", "US
 _ACTIONS = ("CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTION")
 
 
-class Expression(NamedTuple):
+class ExpressionTokens(NamedTuple):
     """`text`: as the source has written it."""
 
     tokens: Sequence[Token]
@@ -35,9 +35,9 @@ class ParsedField:
     """A column. `is_counter`: it has AUTO_INCREMENT. `collation`: SQLite's, in upper case."""
 
     name: str
-    default: Expression | None = None
-    generated: Expression | None = None
-    on_update: Expression | None = None
+    default: ExpressionTokens | None = None
+    generated: ExpressionTokens | None = None
+    on_update: ExpressionTokens | None = None
     is_counter: bool = False
     collation: str = ""
     comment: str = ""
@@ -83,7 +83,7 @@ class ParsedCheck:
     """`name`: "" if it has none. `column`: the one in whose definition it stands."""
 
     name: str
-    expression: Expression
+    expression: ExpressionTokens
     column: str = ""
     is_enforced: bool = True
 
@@ -199,7 +199,7 @@ class _ItemParser:
     def _take_names(self) -> list[str]:
         return [part[0].value for part in split_commas(self._reader.take_group())]
 
-    def _take_expression(self) -> Expression:
+    def _take_expression(self) -> ExpressionTokens:
         """Take a literal with its sign or character set, a function call, or an expression in parentheses."""
         reader = self._reader
         tokens = [reader.take()]
@@ -209,7 +209,7 @@ class _ItemParser:
             or (tokens[0].kind == "word" and reader.peek().kind == "group")
         ):
             tokens.append(reader.take())
-        return Expression(tokens, self._sql[tokens[0].start : tokens[-1].end])
+        return ExpressionTokens(tokens, self._sql[tokens[0].start : tokens[-1].end])
 
     def _parse_constraint(self) -> bool:
         reader = self._reader
