@@ -108,6 +108,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `warnings`: for example that the log of the source is growing while the buffer is full.
     - `lag`: for a change stream, the seconds by which the site is behind its source.
     - `stopped`: for each stopped table of a change stream, a text with its name, the cause and the remedy.
+    - `held_back`: the number of new tables and columns that it leaves out, because the task hides fields.
     """
 
     task: str
@@ -119,6 +120,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     dead_letters: int = 0
     lag: float | None = None
     stopped: list[str] = []
+    held_back: int = 0
     backlog: Backlog = msgspec.field(default_factory=Backlog)
 
 

@@ -66,7 +66,7 @@ from plugins.changes.log import (
     TablePage,
     Truncate,
 )
-from plugins.changes.stops import TableStops
+from plugins.changes.stops import DELIVERY_CODE, TableStops
 from plugins.messages import to_idle_seconds
 from plugins.option_decoding import find_nearest_name
 
@@ -597,7 +597,7 @@ class LogFollower:
             state.code = code
             state.waits = False
             self._urgent = True
-            if not is_repeated:
+            if not (is_repeated or code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
                 text = f"table {name} is no longer followed: {reason}"
                 await self._source.context.alert(text, critical=status == "stopped")
 

@@ -80,6 +80,10 @@ class Subject:
 
     async def require_copy(self) -> None:
         """Raise Permanent unless the stream has been copied."""
+        names = self.task.names
+        if names and self.stream and self.stream in names.held_back and self.stream not in names.columns:
+            reason = "it is new and held back, because the task hides fields; copy it with --accept-new, or skip it"
+            raise Permanent(reason, code="not-comparable")
         if self.build_plugins().captures_changes:
             await self.require_live_table()
             return

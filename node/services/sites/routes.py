@@ -163,7 +163,7 @@ class SiteRoutes:
         before = self._check_addition(body, caller)
         secret = secrets.token_bytes(SECRET_LENGTH)
         site = _build_record(body, caller, before, secret)
-        require_confirmation(self._list_replacement_losses(before), confirmed=confirmed)
+        require_confirmation([*self._list_replacement_losses(before), *self._list_leaks(before)], confirmed=confirmed)
         site = replace(site, tenant_epoch=self._host.settings.get_tenant_epoch(site.tenant))
         if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
             raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
@@ -194,6 +194,22 @@ class SiteRoutes:
         rows = self._views.describe_site(before).backlog_records
         effect = f"the old computer of the site {before.name} would be refused, and could not deliver its backlog"
         return [Loss(effect=effect, rows=rows)] if rows else []
+
+    def _list_leaks(self, before: SiteRecord | None) -> list[Loss]:
+        """Describe what a site holds back. Only its data directory has the names, so a new one would copy them."""
+        if before is None:
+            return []
+        reports = self._sightings.get(before.name, before.invitation).report.tasks
+        return [
+            Loss(
+                effect=f"with an empty data directory, the site {before.name} would copy the new tables and columns "
+                f"that {task.name} holds back ({report.held_back:,}), although they may have values that it hides",
+                rows=0,
+                alternative="first mask, drop or skip them in the task",
+            )
+            for report in reports
+            if report.held_back and (task := self._catalog.tasks.get(report.task))
+        ]
 
     def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:
         """Return the site that has this name now. Raises Refused if it cannot be added."""

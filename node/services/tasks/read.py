@@ -378,6 +378,9 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     errors = placement.errors
     other_causes = summarize_errors(error for error in errors if error.reason not in (task.reason or ""))
     reasons = [*_explain_state(task), *other_causes[:3]]
+    tables = task.changes.tables if task.changes else ()
+    stops = [f"table {table.name} is stopped: {table.reason}" for table in tables if table.state == "stopped"]
+    reasons += [stop for stop in stops if not any(stop in reason for reason in reasons)]
     names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
     for shard in placement.running:
         node = names.get(shard.node, shard.node)

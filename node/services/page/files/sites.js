@@ -136,12 +136,13 @@ const renderSiteList = (all, query, columns, renderCells) => {
 const renderProblem = ({ status, text }, ...prefix) =>
   h(SITE_TONES[status] === 'failed' ? 'p.notice.bad' : 'p.notice', null, prefix, prose(text));
 
-/** Show the most serious problem of each kind in full, with its remedy. */
+/** For each kind of problem, show all those of one site in full, such as its stopped tables. */
 const renderProblems = (all) => ORDER.map((status) => {
   const has = (problem) => problem.status === status;
   const [first, ...others] = all.filter((site) => site.problems.some(has));
   const more = others.length > 0 && ` (and ${count(others.length, 'more site')})`;
-  return first && renderProblem(first.problems.find(has), h('strong', null, first.name), more, ': ');
+  const problems = first ? first.problems.filter(has) : [];
+  return problems.map((problem) => renderProblem(problem, h('strong', null, first.name), more, ': '));
 });
 
 /** Show the sites of a task. This replaces its streams and runs, which are at the sites. */

@@ -41,6 +41,7 @@ function renderNotices(task, why, comparison) {
   const lost = task.dead_letters === 1 ? 'is' : 'are';
   return [
     renderFailure(task, why),
+    renderStoppedTables(task),
     renderWaiting(task, why),
     task.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(task.late_s)} ago.`),
     comparison?.state === 'different' && h('p.notice.bad', null,
@@ -64,6 +65,13 @@ function renderFailure(task, why) {
   return h('section.notice.bad', null,
     h('h2', null, isRetrying ? 'This run has errors, and is trying again' : outcome),
     causes.slice(0, 5).map((cause) => h('p', null, renderSentence(formatError(cause)), ' ', linkCulprit(task, cause))));
+}
+
+/** Show cause and remedy in full, because the list of streams cuts them off. A run that ends fails with them. */
+function renderStoppedTables(task) {
+  const stopped = task.changes?.tables.filter(({ state }) => state === 'stopped') ?? [];
+  return isStreaming(task) && stopped.slice(0, 5).map(({ name, reason }) =>
+    h('p.notice.bad', null, renderSentence(`table ${name} is stopped: ${reason}`)));
 }
 
 /** Link to the connection of the source or the destination that has failed. It can be tested and repaired there. */

@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.client.client import AsyncClient
-from collect_node.client.errors import InvalidInput, ProblemError
+from collect_node.client.errors import InvalidInput, ProblemError, Unconfirmed
 from collect_node.schema.sites import SYNC_PATH, Backlog, SiteReport, TaskReport
 from node.security.site_tokens import (
     AUTHORITY_NAME,
@@ -209,6 +209,15 @@ async def test_a_site_and_the_main_mesh_may_use_the_same_names(client: AsyncClie
     table = {"plugin": "sql", "connection": "same", "table": "sales"}
     task = await client.submit_task(build_task("namesakes", {"kind": "none"}, source=table, sink=table))
     assert task.name == "namesakes"
+
+
+async def test_replacing_a_site_that_holds_back_columns_needs_a_confirmation(client: AsyncClient) -> None:
+    await client.submit_task(build_task("masked", {"kind": "clinic"}))
+    site = await join_site(client, "clinic", kind="clinic")
+    task = (await site.wait_for_assignment("masked")).task
+    await site.sync(SiteReport(tasks=[TaskReport(task=task, state="running", held_back=2)]))
+    with pytest.raises(Unconfirmed, match=r"would copy the new tables and columns that masked holds back \(2\)"):
+        await client.add_site("clinic", replace=True)
 
 
 async def test_flood_is_refused_and_others_are_not(client: AsyncClient) -> None:
