@@ -196,6 +196,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         starts_over: The sink has records from before a full refresh.
         is_reload: With `starts_over`: nobody has asked for a full refresh, so the sink keeps the rows that it keeps
             after a delete.
+        earlier_tables: With `is_reload`: the states of the tables before it, as far as they are known.
         named_tables: The tables that `[streams]` names without wildcards.
         get_rules: Returns the rules for the table with this name.
         admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
@@ -217,6 +218,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     exact_resume: bool = True
     starts_over: bool = False
     is_reload: bool = False
+    earlier_tables: "dict[str, TableState]" = {}
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
     admit_table: Callable[..., bool] = lambda _, **__: True

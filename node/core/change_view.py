@@ -2,14 +2,12 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any
 
 import msgspec
 
 from collect_node.plugin.changes import ChangePosition, RowCount, SlotSize
 from collect_node.schema.tasks import ChangeStatus, ChangeTable
-from node.core.scheduling.run_start import find_cursor
+from node.core.scheduling.run_start import iter_positions
 from node.core.scheduling.task import LiveTask
 from state import merge
 
@@ -23,7 +21,7 @@ def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None
     if spec.mode != "incremental" or spec.incremental is not None:
         return None
     position = next(
-        (candidate for name, candidate in _list_positions(task) if candidate is not None and run in ("", name)), None
+        (candidate for name, candidate in iter_positions(task) if candidate is not None and run in ("", name)), None
     )
     if isinstance(position, dict) and position.keys() >= {"log", "step", "at"}:
         with contextlib.suppress(msgspec.ValidationError):  # another source may have the same keys
@@ -35,19 +33,6 @@ def collect_mirror_counts(task: LiveTask) -> dict[str, RowCount]:
     """Return the count of each table's mirror at the latest checkpoint, where it is known."""
     position = find_change_position(task)
     return {name: state.count for name, state in position.tables.items() if state.count} if position else {}
-
-
-def _list_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
-    """Yield the ids and positions of the task's runs, the newest first."""
-    if task.run is not None and "0" in task.run.shards:
-        yield task.run.name, task.run.shards["0"].position
-    for name in sorted(task.facts.runs.keys() - task.replay_runs, reverse=True):
-        run = task.facts.runs[name]
-        if run.plans:  # the source has several shards
-            return
-        if shard := run.ended.get("0") or merge.merge_live_shards(run).get("0"):
-            yield name, shard.position
-    yield "", find_cursor(task, task.effective.generation)
 
 
 def is_cancelled(task: LiveTask) -> bool:

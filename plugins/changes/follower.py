@@ -18,7 +18,7 @@ import secrets
 import shlex
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -66,7 +66,7 @@ from plugins.changes.log import (
     TablePage,
     Truncate,
 )
-from plugins.changes.stops import DELIVERY_CODE, TableStops
+from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE, TableStops
 from plugins.messages import to_idle_seconds
 from plugins.option_decoding import find_nearest_name
 
@@ -89,7 +89,6 @@ MAX_COMMON_PRECISION = 38
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
-_UNMASKED_CODE = "unmasked"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
 _HISTORY_FIELDS = (Field(TABLE, TEXT), Field(SEQUENCE, INT64))
 
@@ -210,9 +209,26 @@ class LogFollower:
             if state.altering:
                 state.live = state.live and state.altering == "compatible"
                 self._interrupted.add(name)
+        if self._is_first and (earlier := self._task.earlier_tables):
+            await self._stop_unmasked_before_reload(earlier)
         await self._poll_catalog()
         self._is_first = False
         self._has_copy = False
+
+    async def _stop_unmasked_before_reload(self, earlier: Mapping[str, TableState]) -> None:
+        """Keep or make the stops of `_stop_unmasked_table`. Unlike a full refresh, a reload confirms no rename."""
+        tables = self._position.tables
+        renames = await self._source.find_renames({name: state.version for name, state in earlier.items()})
+        for name, before in earlier.items():
+            rules = self._task.get_rules(name)
+            if rules.refreshed > before.refreshed or rules.digest != before.digest:
+                continue
+            state = tables[name] = TableState(digest=rules.digest, refreshed=rules.refreshed)
+            if (before.status, before.code) == ("stopped", UNMASKED_CODE):
+                await self._stop_table(name, "stopped", before.reason, before.code)
+                state.waits = True
+            elif not await self._stop_unmasked_table(name, state, renames.get(name, Renames())):
+                del tables[name]
 
     def _is_idle(self) -> bool:
         quiet = time.monotonic() - self._changed_at >= to_idle_seconds(self._source.options.idle_timeout)
@@ -479,7 +495,7 @@ class LogFollower:
             problem = await self._explain_added_rows(name)
         if problem:
             await self._stop_table(name, "stopped", problem)
-        elif is_new and self._is_first and not self._source.options.initial_snapshot:
+        elif is_new and self._is_first and not (self._source.options.initial_snapshot or self._task.is_reload):
             state.live = True
         elif reload := Reload(name, "") if is_new else self._find_reload(name, state, info):
             state.refreshes = state.refreshes or is_requested
@@ -500,14 +516,14 @@ class LogFollower:
 
     async def _stop_unmasked_table(self, name: str, state: TableState, renames: Renames) -> bool:
         """Stop a table that a rename may have given hidden values. Only the user starts it again."""
-        if state.status == "stopped" and state.code == _UNMASKED_CODE:
+        if state.status == "stopped" and state.code == UNMASKED_CODE:
             return True
         label = self._source.options.stream or name
         if not (cause := self._task.explain_unmasking(label, renames)):
             return False
         command = f"{self._source.context.refresh_command} --stream {shlex.quote(name)}"
         remedy = f"correct its transforms in [streams], or run `{command}` to copy it with the present ones"
-        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", _UNMASKED_CODE)
+        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", UNMASKED_CODE)
         state.waits = True
         return True
 

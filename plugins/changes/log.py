@@ -184,6 +184,11 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
         """Describe the selected tables, and make the log include them. `known`: table -> its last `version`."""
 
+    async def find_renames(self, known: Mapping[str, Any]) -> dict[str, Renames]:
+        """Compare tables with their `version` from before a gap in the log. By default only the log shows renames."""
+        del known
+        return {}
+
     @abstractmethod
     async def prepare_load(self, table: str) -> list[Any]:
         """Wait until every change of the table is either visible or certain to be in the log. Then cut it into ranges.

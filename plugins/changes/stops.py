@@ -31,6 +31,7 @@ MAX_REASON_LENGTH = 600
 """Characters of an error that are kept, because each checkpoint has them."""
 REFRESH_OPTION = "--full-refresh"
 DELIVERY_CODE = "not-delivered"
+UNMASKED_CODE = "unmasked"
 _NOT_DELIVERED = "the main mesh cannot store it; solve the problem that `collect show` names there"
 _RETRIES = "the task then loads the table again within minutes, or in its next run"
 _NEXT_RUN = "the next run then loads the table again; pause and resume a task that is running"

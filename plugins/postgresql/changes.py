@@ -736,6 +736,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             self._origin["earlier"] = earlier
         return infos
 
+    async def find_renames(self, known: Mapping[str, Any]) -> dict[str, Renames]:
+        async with self.borrow_connection() as db:
+            tables = await self._read_tables(db, [name for name in await self.list_table_names(db) if name in known])
+        return {table.name: _add_renames(table, TableInfo(None), known).renames for table in tables}
+
     async def _report_held_log(self, db: Database) -> None:
         reason = await explain_held_log(db, self._slot.name)
         if reason and reason != self._held_log:

@@ -42,6 +42,7 @@ async def test_an_operator_adds_watches_and_controls_sites(tmp_path: Path) -> No
             await tab.take_picture("sites-overview")
             await tab.visit("#/tasks")
             await tab.wait_for_text("2 sites: offline")
+            await show_stopped_tables(tab, mesh)
             assert tab.complaints == []
 
 
@@ -73,7 +74,6 @@ async def start_shops(mesh: SiteMesh) -> SiteNode:
     rogue = await join_site(mesh.client, "rogue", kind="shop")
     backlog = Backlog(records=48_200, bytes=900_000, current_at=time.time() - 7200, error=HOSTILE, blocked=True)
     task = TaskReport(task=(await rogue.wait_for_assignment("sales")).task, state=HOSTILE[:14], backlog=backlog)
-    task.stopped = [f"table t{number} is stopped: its column changed" for number in range(7)]
     await rogue.sync(SiteReport(at=time.time(), buffer_bytes=900_000, buffer_limit=1_000_000, tasks=[task]))
     await mesh.wait_for_report("berlin", "sales", lambda at: at.delivered_records == 3)
     return berlin
@@ -88,14 +88,22 @@ async def use_page(tab: BrowserTab, mesh: SiteMesh) -> None:
         await tab.check_phone_width()
         await tab.take_picture(f"sites-{name}")
     await tab.wait_for_text("Check your data")
-    await tab.wait_for_text("table t3 is stopped: its column changed")
-    await tab.wait_for_text("3 more tables are stopped")
     row = tab.page.locator("tr[data-key=berlin]")
     await row.get_by_role("button", name="Pause").click()
     await mesh.wait_for_report("berlin", "sales", lambda at: at.state == "paused")
     assert not (await mesh.client.get_site("rogue")).tasks[0].paused
     await row.get_by_role("button", name="Resume").click()
     await mesh.wait_for_report("berlin", "sales", lambda at: at.state != "paused")
+
+
+async def show_stopped_tables(tab: BrowserTab, mesh: SiteMesh) -> None:
+    site = await join_site(mesh.client, "turin", kind="shop")
+    task = TaskReport(task=(await site.wait_for_assignment("sales")).task, state="running")
+    task.stopped = [f"table t{number} is stopped: its column changed" for number in range(7)]
+    await site.sync(SiteReport(at=time.time(), tasks=[task]))
+    await tab.visit("#/tasks/sales")
+    await tab.wait_for_text("table t3 is stopped: its column changed")
+    await tab.wait_for_text("3 more tables are stopped")
 
 
 async def use_top(client: AsyncClient, mesh: SiteMesh) -> None:

@@ -489,6 +489,45 @@ async def test_a_table_that_a_history_refuses_stops_alone(shops: Shops, postgres
     await mesh.wait_for_report("nice", task, lambda at: not at.error)
 
 
+async def test_a_reload_fills_a_gap_and_confirms_no_rename(shops: Shops, postgresql_logical: str) -> None:
+    till = ScratchDatabase(postgresql_logical)
+    mesh = shops.mesh
+    names = ("early", "late", "plain")
+    till.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, note text, email text)" for name in names))
+    till.run("INSERT INTO plain VALUES (0)")
+    await shops.open_shop("metz", till.url)
+    source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never", "initial_snapshot": False}
+    masks = {name: {"transform": [{"plugin": "fields", "drop": ["email"]}]} for name in names[:2]}
+    task = await shops.submit("masks", shops.build_sink("{stream}"), source=source, mode="incremental", streams=masks)
+
+    def swap_columns(table: str) -> None:
+        renames = ("note TO other", "email TO note", "other TO email")
+        statements = "".join(f"ALTER TABLE {table} RENAME {rename};" for rename in renames)
+        till.run(f"DO $$BEGIN {statements} END$$")
+
+    def read_notes() -> Rows:
+        return [(name, note) for name in masks for (note,) in run_sql(shops.warehouse, f"SELECT note FROM {name}")]
+
+    await mesh.wait_for_report("metz", task, lambda at: at.data_age is not None)
+    till.run(*(f"INSERT INTO {name} VALUES (1, 'public', 'secret')" for name in names))
+    await shops.wait_until_equal(read_notes, lambda: [("early", "public"), ("late", "public")])
+    swap_columns("early")
+    await mesh.wait_for_report("metz", task, lambda at: "email, which the task hides, was renamed" in (at.error or ""))
+    await mesh.client.control_task(task, "pause")
+    await mesh.wait_for_report("metz", task, lambda at: at.state == "paused")
+    swap_columns("late")
+    site = shops.sites["metz"]
+    await site.kill()
+    for file in site.data.glob("buffer.sqlite*"):
+        file.unlink()
+    await site.start()
+    await mesh.client.control_task(task, "resume")
+
+    await shops.wait_until_equal(lambda: sorted(run_sql(shops.warehouse, "SELECT id FROM plain")), lambda: [(0,), (1,)])
+    await mesh.wait_for_report("metz", task, lambda at: (at.error or "").count("hidden values may be exposed") == 2)
+    assert read_notes() == [("early", "public"), ("late", "public")]
+
+
 async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops, postgresql_logical: str) -> None:
     till, mesh = ScratchDatabase(postgresql_logical), shops.mesh
     slots = "FROM pg_replication_slots WHERE database = current_database()"

@@ -115,6 +115,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
     `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
+    `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
     `related`: only for a job that publishes a stream together with others: the jobs that publish these.
     """
@@ -169,6 +170,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     arguments: Any = None
     is_first_run: bool = False
     related: "tuple[Job, ...]" = ()
+    earlier_tables: Any = None
 
     @property
     def sink_run(self) -> str:

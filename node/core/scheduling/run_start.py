@@ -1,6 +1,7 @@
 """What a new run starts from: the cursor, the gaps, or the run that it retries. Also makes the jobs for its shards."""
 
 import functools
+from collections.abc import Iterator
 from typing import Any
 
 from msgspec import json, structs
@@ -417,7 +418,29 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         schema=run.schema,
         load_ms=run.load_ms,
         replaced=_find_replaced_positions(task, run) if plans and not source_state else None,
+        earlier_tables=_find_earlier_tables(task) if run.generation and shard.position is None else None,
     )
+
+
+def iter_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
+    """Yield the ids and positions of the runs of a task that has a single shard, the newest first."""
+    if task.run is not None and "0" in task.run.shards:
+        yield task.run.name, task.run.shards["0"].position
+    for name in sorted(task.facts.runs.keys() - task.replay_runs, reverse=True):
+        run = task.facts.runs[name]
+        if run.plans:  # the source has several shards
+            return
+        if shard := run.ended.get("0") or merge.merge_live_shards(run).get("0"):
+            yield name, shard.position
+    yield "", find_cursor(task, task.effective.generation)
+
+
+def _find_earlier_tables(task: LiveTask) -> Any:
+    spec = task.effective.spec
+    if spec.mode != "incremental" or spec.incremental is not None:
+        return None
+    position = next((position for _, position in iter_positions(task) if position is not None), None)
+    return position.get("tables") if isinstance(position, dict) and "log" in position else None
 
 
 def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:

@@ -32,7 +32,7 @@ from collect_node.plugin import (
     Transform,
     Verifiable,
 )
-from collect_node.plugin.changes import ChangeContext
+from collect_node.plugin.changes import ChangeContext, TableState
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, SITE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.tables import rename_site_in_key
@@ -550,11 +550,13 @@ class JobPlugins:
 
     def _build_change_context(self) -> ChangeContext:
         changes = build_change_context(self.job, self.spec, self.registry)
+        earlier = self.job.earlier_tables if self._is_reload else None
         return msgspec.structs.replace(
             changes,
             admit_table=self.binder.admit_table,
             explain_unmasking=self.binder.explain_unmasking,
             is_reload=self._is_reload,
+            earlier_tables=msgspec.convert(earlier or {}, dict[str, TableState]),
         )
 
     @property

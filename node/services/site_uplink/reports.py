@@ -17,7 +17,7 @@ from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
 from node.execution.pipeline import rewinds
 from node.spec.units import format_duration
-from plugins.changes.stops import DELIVERY_CODE
+from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
@@ -26,7 +26,7 @@ _SETUP_CODES = frozenset({
 })  # fmt: skip
 _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""
-_SCHEMA_CODES = frozenset({"column", "key", "schema"})
+_SCHEMA_CODES = frozenset({"column", "key", "schema", UNMASKED_CODE})
 """In the change stream of an SQL database, these errors have only the names of tables and columns."""
 _PHRASES = re.compile(
     r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"

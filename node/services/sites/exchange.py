@@ -211,6 +211,8 @@ class SiteExchange:
         if current is None or current.revoked or (current.credential, current.instance) != (site.credential, instance):
             raise build_refusal(503, "changed", f"the site {site.name} has just changed; try again", retry_after=1.0)
         if is_stranger:
+            ended_refusal = Sighting(name=site.name, invitation=site.invitation, refused_at=time.time())
+            self._sightings.add(ended_refusal)
             await self._record_event(site, "take_over_site", request)
         return current
 
