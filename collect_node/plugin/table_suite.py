@@ -9,6 +9,8 @@ client. They raise AssertionError, or the error that the sink has raised unexpec
 """
 
 import contextlib
+import functools
+import itertools
 import json
 import random
 from abc import ABC, abstractmethod
@@ -67,8 +69,12 @@ class TableTarget(ABC):
     def describe_table(self, name: str) -> Mapping[str, str]:
         """Return the declaration of each column by its name. Empty if the table is missing, or has no columns."""
 
-    def fill_column(self, name: str, column: str, text: str) -> bool:  # noqa: ARG002 -- for subclasses
+    def fill_column(self, name: str, column: str, text: str | None) -> bool:  # noqa: ARG002 -- for subclasses
         """Set a column of all rows, as a user would, and return True. By default the cases that need it are skipped."""
+        return False
+
+    def add_column(self, name: str, column: str) -> bool:  # noqa: ARG002 -- for subclasses
+        """Add a nullable text column to a table of the sink, and return True. By default its cases are skipped."""
         return False
 
 
@@ -253,18 +259,24 @@ async def _check_generated_history(driver: SinkDriver) -> None:
 # ---- deleted rows
 
 
+def _build_changes(rows: Sequence[Record], change: str, schema: Schema = _SCHEMA, load: str = "") -> Batch:
+    fields = (*schema.fields, *build_schema(_change="text").fields)
+    batch = _build_batch([{**row, CHANGE: change} for row in rows], replace(schema, fields=fields))
+    return replace(batch, change=ChangeStep(load=load))
+
+
+def _build_load(rows: Sequence[Record], load: str, schema: Schema = _SCHEMA) -> list[list[Batch]]:
+    """Return the commits that load a table of a mirror."""
+    loaded = _build_changes(rows, "read", schema, load)
+    begin = replace(loaded, records=[], change=ChangeStep(action="begin", load=load))
+    return [[begin, loaded], [replace(begin, change=ChangeStep(action="swap", load=load))]]
+
+
 async def _mirror_deletion(driver: SinkDriver) -> None:
     """Load the rows 1 and 2, and delete the first."""
-    schema = build_schema(_KEY, id="int64", v="int64", _change="text")
-
-    def build_changes(values: Mapping[int, int], change: str, load: str = "") -> Batch:
-        rows = [{**row, CHANGE: change} for row in _build_rows(values)]
-        return replace(_build_batch(rows, schema), change=ChangeStep(load=load))
-
-    begin = Batch(TABLE, [], None, None, schema=schema, change=ChangeStep(action="begin", load="first"))
-    swap = Batch(TABLE, [], None, None, schema=schema, change=ChangeStep(action="swap", load="first"))
-    loaded = [begin, build_changes({1: 1, 2: 2}, "read", "first")]
-    await driver.write_shard(driver.begin_run(key=(), changes=True), loaded, [swap], [build_changes({1: 1}, "delete")])
+    load = _build_load(_build_rows({1: 1, 2: 2}), "first")
+    deletion = _build_changes(_build_rows({1: 1}), "delete")
+    await driver.write_shard(driver.begin_run(key=(), changes=True), *load, [deletion])
 
 
 async def _check_mirror_default(driver: SinkDriver) -> None:
@@ -431,6 +443,58 @@ async def _check_replace_without_key(driver: SinkDriver) -> None:
         assert any("memo" in text for text in driver.warnings), "a sink must warn of the user's values that it drops"
 
 
+_NOTED_SCHEMA = build_schema(_KEY, id="int64", v="int64", note="text")
+_NOTED_ROWS: Sequence[Record] = [{"id": 1, "v": 2, "note": "theirs"}]
+
+
+async def _expect_protected_column(driver: SinkDriver, *writes: Callable[[], Awaitable[None]]) -> None:
+    """Fill the column `note`. Each of the `writes` stores `_NOTED_ROWS`, and must stop until that column is empty."""
+    if not driver.target.fill_column(TABLE, "note", "mine"):
+        return
+    for write in (*writes, writes[-1]):  # a refused attempt must not claim the column
+        with _expect_error("column"):
+            await write()
+        driver.expect_rows({1: "mine"}, "a new field must not overwrite the user's column of that name", "note")
+    driver.target.fill_column(TABLE, "note", None)
+    for _ in range(2):
+        await writes[-1]()
+        driver.expect_rows({1: "theirs"}, "an empty column of the user takes the new field", "note")
+
+
+async def _check_added_column(driver: SinkDriver, mode: str) -> None:
+    await driver.load(_build_rows({1: 1}), mode)
+    if driver.target.add_column(TABLE, "note"):
+        load = functools.partial(driver.load, _NOTED_ROWS, mode, _NOTED_SCHEMA)
+        await _expect_protected_column(driver, load, functools.partial(load, replaces=True, generation=1))
+
+
+async def _check_added_column_in_mirror(driver: SinkDriver) -> None:
+    async def write_commits(*commits: Sequence[Batch]) -> None:
+        await driver.write_shard(driver.begin_run(key=(), changes=True), *commits)
+
+    if not driver.target.sink.mirrors_changes:
+        return
+    await write_commits(*_build_load(_build_rows({1: 1}), "first"))
+    loads = (_build_load(_NOTED_ROWS, f"load{number}", _NOTED_SCHEMA) for number in itertools.count())
+    if driver.target.add_column(TABLE, "note"):
+        update = _build_changes(_NOTED_ROWS, "update", _NOTED_SCHEMA)
+        await _expect_protected_column(driver, lambda: write_commits([update]), lambda: write_commits(*next(loads)))
+
+
+async def _check_prepared_column(driver: SinkDriver) -> None:
+    driver.target.create_table(TABLE, _NOTED_SCHEMA, [])
+    await driver.load(_build_rows({1: 1}), "replace")
+    await _expect_protected_column(driver, lambda: driver.load(_NOTED_ROWS, "replace", _NOTED_SCHEMA))
+
+
+async def _check_joined_column(driver: SinkDriver, mode: str) -> None:
+    driver.target.create_table(TABLE, _NOTED_SCHEMA, [{"id": 9, "v": 9, "note": "mine"}])
+    if mode == "append" or "user_upsert" not in driver.target.refuses:
+        await driver.load(_build_rows({2: 2}), mode)
+        await driver.load(_NOTED_ROWS, mode, _NOTED_SCHEMA)
+        driver.expect_rows({1: "theirs", 2: None, 9: "mine"}, "rows from elsewhere do not stop a new field", "note")
+
+
 async def _check_count(driver: SinkDriver) -> None:
     if issubclass(driver.target.sink, Comparable) and driver.target.sink.mirrors_changes:
         await _mirror_deletion(driver)
@@ -546,6 +610,12 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "other_columns": _check_other_columns,
     "replace_by_key": _check_replace_by_key,
     "replace_without_key": _check_replace_without_key,
+    "added_column_upsert": functools.partial(_check_added_column, mode="upsert"),
+    "added_column_replace": functools.partial(_check_added_column, mode="replace"),
+    "added_column_mirror": _check_added_column_in_mirror,
+    "prepared_column": _check_prepared_column,
+    "joined_column_upsert": functools.partial(_check_joined_column, mode="upsert"),
+    "joined_column_append": functools.partial(_check_joined_column, mode="append"),
     "count": _check_count,
     "repair": _check_repair,
     "upsert_then_replace": _check_upsert_then_replace,

@@ -16,6 +16,7 @@ RESERVED_NAME = "the name is reserved, so it was stored as {}"
 DELETED_AT = "_deleted_at"
 """The column in which `soft_delete` stores when a row was deleted."""
 OnDelete = Literal["keep", "delete", "soft_delete"]
+FoldCase = Callable[[str], str]
 
 TableName = Annotated[
     str,
@@ -88,6 +89,29 @@ def build_foreign_rows_error(place: str) -> Permanent:
     return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
 
 
+def refuse_added_values(place: str, filled: Iterable[str], fields: Iterable[str], fold_case: FoldCase = str) -> None:
+    """Raise Permanent if a field has the name of a column that somebody has added to the copy, and filled.
+
+    Call it before the task first writes a field into a table whose rows are all its own. A table that had rows before
+    the task is exempt, because it is the job of an upsert to overwrite their values.
+
+    Args:
+        place: Such as "table 'orders'".
+        filled: The columns that have values, although neither the task nor a default has written them.
+        fields: The fields that the task is about to write.
+        fold_case: Returns the same text for all names that mean the same column.
+
+    """
+    names = {*map(fold_case, fields)}
+    for column in sorted(filled):
+        if fold_case(column) in names:
+            raise Permanent(
+                f"{place}: the source now has a column {column}, which would overwrite the values that somebody has "
+                "stored under that name in the copy; rename that column there, or set it to NULL",
+                code="column",
+            )
+
+
 def explain_kept_rows(place: str) -> str:
     """Return the warning of a sink that ignores a batch that `removes`. `place`: such as "table 'orders'"."""
     return (
@@ -121,7 +145,7 @@ def explain_lost_values(place: str, columns: Iterable[str]) -> str:
     )
 
 
-def merge_fields(first: Iterable[Field], second: Iterable[Field], fold_case: Callable[[str], str] = str) -> list[Field]:
+def merge_fields(first: Iterable[Field], second: Iterable[Field], fold_case: FoldCase = str) -> list[Field]:
     """Return columns that hold the rows of two tables. A field that has had no value so far gets no column.
 
     An integer and a float give a float, so the caller must check each value when it converts it.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
+from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values, refuse_added_values
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -200,6 +200,7 @@ class TablePreparer:
             raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
         await self.claim_table(write, stored)
         write.columns = sorted({name for table in staged.values() for name in table.native})
+        await self._protect_added_values(write.visible or write.name, write.columns, state)
         write.kept = await self.choose_kept_columns(write, stored, [*staged.values()], state)
         if self.context.site and not write.is_load:
             return await self.prepare_partition(write, [*staged.values()], state)
@@ -229,6 +230,25 @@ class TablePreparer:
         kept = 0 if replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
         return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
 
+    async def _protect_added_values(self, name: str, columns: Sequence[str], state: State) -> None:
+        """Apply `refuse_added_values` to the columns that the task has not written before."""
+        new = {*columns} - {*state.written.get(name, columns)}
+        if self.context.site or not new or (stored := await find_storage(self.db, name)) is None:
+            return
+        filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
+        if filled and (await StateStore(self.db, "", name).read_state()).identity == self.store.task:
+            refuse_added_values(f"table {name!r}", filled, new)
+
+    async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
+        """List those of the columns that have values, and no default. A site sees its own rows."""
+        site = f" AND {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
+        return [
+            field.name
+            for field in fields
+            if field.name not in stored.defaulted
+            if await self.db.count_rows(f"{quote_name(stored.name)} WHERE {_match_filled(field)}{site}")
+        ]
+
     async def choose_kept_columns(
         self, write: StagedWrite, stored: Table | None, staged: Sequence[Table], state: State
     ) -> list[str]:
@@ -238,20 +258,13 @@ class TablePreparer:
         own = {*state.written[write.name], *stored.computed, *(name for table in staged for name in table.native)}
         others = [field for field in stored.schema.fields if field.name not in own]
         table = quote_name(stored.name)
-        site = f" AND {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
-        is_remade = write.layout or site or (write.starts_over and stored.is_made)
+        is_remade = write.layout or self.context.site or (write.starts_over and stored.is_made)
         has_key = all(name in stored.native and name in part.native for name in write.key for part in staged)
         if others and write.key and has_key and not is_remade:
             key = ", ".join(map(quote_name, write.key))
             if not await self.db.count_rows(f"(SELECT 1 FROM {table} GROUP BY {key} HAVING count() > 1)"):
                 return [field.name for field in others]
-        filled = [
-            field.name
-            for field in others
-            if field.name not in stored.defaulted
-            if await self.db.count_rows(f"{table} WHERE {_match_filled(field)}{site}")
-        ]
-        if filled:
+        if filled := await self._list_filled_columns(stored, others):
             self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
         return []
 

@@ -15,10 +15,10 @@ from collect_node.plugin.tables import (
     choose_on_delete,
 )
 from plugins.files.formats.parquet_tables import conform_table
-from plugins.lakes.merging import TableEdit, choose_schema, read_rows
+from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values, read_rows
 from plugins.lakes.publishing import commit_edit, load_writable
 from plugins.lakes.staging import RowBuffer, encode_keys
-from plugins.lakes.state import PendingCommit
+from plugins.lakes.state import PendingCommit, TableRecord
 from plugins.lakes.table import LakeTable, Snapshot
 
 
@@ -80,11 +80,8 @@ def _has_same_rows(table: LakeTable[Any], snapshot: Snapshot, version: int) -> b
         return False
 
 
-def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, written: Sequence[str]) -> int | None:
-    """Rewrite rows in one commit, and return the number of all rows. None: the rows have changed meanwhile.
-
-    `written`: as in `TableRecord`.
-    """
+def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record: TableRecord) -> int | None:
+    """Rewrite rows in one commit, and return the number of all rows. None: the rows have changed meanwhile."""
     snapshot = load_writable(table)
     tables = read_live_rows(table, snapshot, copy, repair.selection)
     if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
@@ -102,10 +99,15 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, writte
     except RecordsRefused as error:
         raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
     staged = buffer.take_files()
+    try:
+        protect_added_values(table, record, staged)
+    except Permanent:
+        table.store.remove_files(file.name for file in staged.files)
+        raise
     pending = PendingCommit(staged=staged, on_delete=on_delete)
     edit = TableEdit(table, snapshot, choose_schema(table, snapshot, pending))
     edit.written += [file.name for file in staged.files]
-    edit.apply_commit(pending, [*written, *staged.written])
+    edit.apply_commit(pending, [*record.written, *staged.written])
     if not commit_edit(table, snapshot, edit, change := edit.build_commit()):
         return None
     before = snapshot.rows if snapshot else 0

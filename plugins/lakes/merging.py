@@ -16,12 +16,12 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_same_column_error
-from collect_node.plugin.tables import DELETED_AT, explain_lost_values
+from collect_node.plugin.tables import DELETED_AT, explain_lost_values, refuse_added_values
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.staging import FIELD_ID, describe_file, encode_keys, number_rows, split_partitions, write_parquet
-from plugins.lakes.state import PendingCommit, StagedFile, StagedRows
+from plugins.lakes.state import PendingCommit, StagedFile, StagedRows, TableRecord
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
 
 MAX_KEYS = 1_000_000
@@ -92,6 +92,18 @@ def _has_plain_names(field: Field) -> bool:
 def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema: pa.Schema) -> Iterator[pa.Table]:
     """Yield the rows of a file of the snapshot with exactly these columns."""
     return (conform_table(rows, schema) for rows in table.read_file(snapshot, file, schema.names))
+
+
+def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows) -> None:
+    """Apply `refuse_added_values` to the columns that the task has not written before."""
+    new = {*staged.written} - {*record.written}
+    if table.context.site or not (new and record.written and record.is_owned and (snapshot := table.load())):
+        return
+    added = Schema(tuple(field for field in snapshot.list_fixed_columns() if field.name.lower() in new))
+    for file in snapshot.files if added.fields else ():
+        for rows in read_rows(table, snapshot, file, arrow.to_arrow_schema(added)):
+            filled = [name for name in rows.column_names if rows[name].null_count < len(rows)]
+            refuse_added_values(f"the table {table.options.path}", filled, new, str.lower)
 
 
 def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary
+from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
 from collect_node.plugin.context import SITE
 from collect_node.plugin.runs import (
     Publication,
@@ -30,7 +30,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
-from plugins.lakes.merging import TableEdit, choose_schema
+from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
@@ -111,23 +111,31 @@ class TablePublisher:
         pending = dict(state.pending)
         for name, wanted in commits.items():
             table = self.get_table(name)
-            record = tables.get(name)
-            commit = wanted
-            deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
-            if record is None or deletes or not commit.continues:
-                snapshot = load_writable(table)
-                is_empty = bool(table.context.site) or not (snapshot and snapshot.rows)  # a site sees no foreign rows
-                record = replace(record, is_owned=record.is_owned or is_empty) if record else None
-                record = record or TableRecord(is_owned=is_empty or self._is_handed_over(table))
-                if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
-                    commit = _spare_foreign_rows(table, commit)
-                choose_schema(table, snapshot, commit)
+            with blame_table(name):
+                record, commit = self._admit_commit(table, tables.get(name), wanted)
             # The clock keeps markers rising even if the state was lost.
             last = max(record.marker, pending[name].marker if name in pending else 0)
             pending[name] = replace(commit, marker=max(last + 1, int(table.context.clock() * 1e6)))
             written = sorted({*record.written, *commit.staged.written})
             tables[name] = replace(record, generation=generation, written=written)
         return replace(state, tables=tables, pending=pending)
+
+    def _admit_commit(
+        self, table: LakeTable[Any], record: TableRecord | None, commit: PendingCommit
+    ) -> tuple[TableRecord, PendingCommit]:
+        """Return what is now known of the table, and the commit that it can take. Raises Permanent if there is none."""
+        deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
+        if record is None or deletes or not commit.continues:
+            snapshot = load_writable(table)
+            is_empty = bool(table.context.site) or not (snapshot and snapshot.rows)  # a site sees no foreign rows
+            record = replace(record, is_owned=record.is_owned or is_empty) if record else None
+            record = record or TableRecord(is_owned=is_empty or self._is_handed_over(table))
+            if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
+                commit = _spare_foreign_rows(table, commit)
+            choose_schema(table, snapshot, commit)
+        if {*commit.staged.written} - {*record.written} and not self.folder.list_other_writers():
+            protect_added_values(table, record, commit.staged)
+        return record, commit
 
     def _is_handed_over(self, table: LakeTable[Any]) -> bool:
         """`take_over` notes that next to the table, whereas a mirror of several tables has its state elsewhere."""

@@ -525,8 +525,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
         table = await self._open_copy(copy)
         name = self._name_table(copy.stream)
-        record = (await self._read_state(copy.task)).tables.get(name)
-        if (rows := await self._run(repair_rows, table, copy, repair, record.written if record else ())) is not None:
+        record = (await self._read_state(copy.task)).tables.get(name, TableRecord(is_owned=False))
+        if (rows := await self._run(repair_rows, table, copy, repair, record)) is not None:
             await self._update_record(copy.task, name, rows=rows)
         return rows is not None
 

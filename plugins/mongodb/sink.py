@@ -185,7 +185,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         if self._staging is not None:
             with translate_mongo_errors(self.options):
                 await self._refuse_taken_ids(batch, documents)
-                await self._upserts.claim_fields(batch.records, replaces=self._context.replaces)
+                replaces = self._context.replaces
+                await self._upserts.claim_fields(batch.records, replaces=replaces, appends=not replaces)
                 await self._staging.write(documents)
             return
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]

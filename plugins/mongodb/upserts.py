@@ -17,9 +17,9 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT
+from collect_node.plugin.tables import DELETED_AT, refuse_added_values
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
-from plugins.mongodb.sites import SOURCE_ID
+from plugins.mongodb.sites import SOURCE_ID, TASKS
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
@@ -63,6 +63,14 @@ def _match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
             yield {field: {"$in": [key[field] for key in keys]} for field in keys[0]}
 
 
+def _match_filled(name: str) -> dict[str, Any]:
+    """Match the documents with a value in a top-level field. A plain filter would take a dot for a path."""
+    if name and "." not in name:
+        return {"$or": [{name: {"$ne": None}}, {name: {"$type": "array"}}]}
+    values = {"$map": {"input": {"$objectToArray": select_fields([name])}, "in": {"$ne": ["$$this.v", None]}}}
+    return {"$expr": {"$anyElementTrue": [values]}}
+
+
 def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, Any]:
     """Build the expression for a document with only these fields. Their names may have dots."""
     is_listed = {"$in": ["$$this.k", {"$literal": [*names]}]}
@@ -99,10 +107,28 @@ class UpsertTarget:
         if twins and (twins := twins - (await self.read_written_fields() or set())):
             raise build_twin_error("field", new[min(twins).casefold()], min(twins))
 
-    async def claim_fields(self, records: Sequence[Record], *, replaces: bool = False) -> None:
+    async def _protect_added_values(self, names: Names[str]) -> None:
+        """Apply `refuse_added_values`. It reads the collection once for each batch that has a new field."""
+        states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
+        has_written = any(state.get("min_documents") or state.get("mirrored") for state in states)
+        is_shared = any(state["task"] != self.task or state.get("joined") or state.get("shared") for state in states)
+        if is_shared or not has_written:
+            return
+        new = {*names} - (await self.read_written_fields() or set())
+        documents = self.collection.with_options(codec_options=RAW_OPTIONS)
+        while new and (document := await documents.find_one({"$or": [*map(_match_filled, new)]})) is not None:
+            written = await self.read_written_fields() or set()  # another shard may have begun to write them
+            filled = [name for name in new - written if name in document and document[name] is not None]
+            refuse_added_values(f"the collection {self.collection.name!r}", filled, new)
+            if new.isdisjoint(written):
+                return
+            new -= written
+
+    async def claim_fields(self, records: Sequence[Record], *, replaces: bool = False, appends: bool = False) -> None:
         """Store that the task writes the fields of these records. Call it outside of transactions.
 
-        Raises Permanent as `refuse_twin_fields` does, unless the run `replaces` the stored documents.
+        Raises Permanent as `refuse_twin_fields` does, unless the run `replaces` the stored documents. Also raises it as
+        `refuse_added_values` does, unless the run only `appends` to them.
         """
         from pymongo import ReplaceOne
 
@@ -111,6 +137,8 @@ class UpsertTarget:
         if names := set[str]().union(*records) - self._written:
             if not (replaces or self.site):  # the fields of one site must not stop the others
                 await self.refuse_twin_fields(names)
+            if not (appends or self.site):
+                await self._protect_added_values(names)
             claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]
             await self.collection.database[FIELDS].bulk_write(claims, ordered=False)
             self._written |= names

@@ -313,6 +313,16 @@ class DestinationTable:
         written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
         return [name for name in filled if name.lower() not in written]
 
+    def list_endangered_columns(self, task: str, fields: Collection[str]) -> list[str]:
+        """Return the columns for `refuse_added_values`. `fields`: the names to be written, in lower case."""
+        has_written = self.own.is_made or self.name in self._state.get_task(task).filled
+        others = {name.lower() for name in self.foreign}
+        for writer in self._state.tasks.values():
+            others -= {*writer.filled.get(self.name, ())}
+        if self.own.owner != task or not has_written or others.isdisjoint(fields):
+            return []
+        return [name for name in self.list_user_values(task, ()) if name.lower() in others.intersection(fields)]
+
     def _encode_values(self, name: str, values: list[Any]) -> list[Any]:
         own = next(field.type for field in self.schema.fields if field.name.lower() == name)
         is_spelled = is_text_column(self._columns[name]) and own.kind != "text"

@@ -41,6 +41,7 @@ from collect_node.plugin.tables import (
     build_foreign_rows_error,
     explain_kept_rows,
     explain_lost_values,
+    refuse_added_values,
 )
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
@@ -79,6 +80,8 @@ class Writer:
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
         self._names = DestinationNames()
+        self._checked_fields: dict[str, set[str]] = {}
+        """Table -> the fields that have passed `_protect_added_values`, in lower case."""
 
     def open_table(self, state: TargetState | None = None, name: str = "") -> DestinationTable:
         state = state or self._store.read_state()
@@ -133,6 +136,7 @@ class Writer:
             raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
         evolution, foreign = self._get_evolution(name, step.load, key)
         own = _strip_change_fields(batch) if self._is_mirror else batch
+        self._protect_added_values(name, {field.name for field in own.schema.fields}.union(*own.records))
         if self._context.site:  # the declarations of one site must not bind the others
             fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
             own = replace(own, schema=replace(own.schema, fields=fields))
@@ -161,6 +165,16 @@ class Writer:
             field.name.lower() for field in merge_columns((), evolution.schema.fields)
         }
         return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
+
+    def _protect_added_values(self, name: str, fields: Iterable[str]) -> None:
+        """Not part of the commit: its DDL would wait for ever if the same transaction had read the table."""
+        checked = self._checked_fields.setdefault(name, set())
+        new = {*map(str.lower, fields)} - checked
+        task = self._shard.task
+        if new and self.open_table(name=name).list_endangered_columns(task, new):
+            filled = self.open_table(name=name).list_endangered_columns(task, new)  # another shard may have been first
+            refuse_added_values(f"table {name!r}", filled, new, str.lower)
+        checked |= new
 
     def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
         if (name, load) not in self._evolutions:

@@ -89,7 +89,7 @@ class _UnstoredClaims(TableOwnership):
     async def add_claim(self, name: str, claim: TableClaim, columns: Any = ("",)) -> None:
         self._claims[name, claim] = {*map(self.db.fold_case, columns)}
 
-    async def claim_fields(self, name: str, fields: Collection[str]) -> None:
+    async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool) -> None:  # noqa: ARG002 -- as above
         await self.add_claim(name, TableClaim.WROTE, fields)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plugin import Field, Permanent
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT
+from collect_node.plugin.tables import DELETED_AT, refuse_added_values
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
@@ -176,8 +176,11 @@ class TableOwnership(SinkPart):
         for kind in (TableClaim.OPENED, TableClaim.PUBLISHED):
             await self.add_claim(name, kind)
 
-    async def claim_fields(self, name: str, fields: Collection[str]) -> None:
-        """Store that the task writes these fields, and that it creates those that have no column yet."""
+    async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool) -> None:
+        """Store that the task writes these fields, and that it creates those that have no column yet.
+
+        Raises Permanent as `refuse_added_values` does. `appends`: the run changes no stored row.
+        """
         written = self.get_claimed_columns(name, TableClaim.WROTE)
         table = await self.schemas.describe_table(name)
         created = self.get_claimed_columns(name, TableClaim.CREATED)
@@ -188,25 +191,19 @@ class TableOwnership(SinkPart):
             await self._refuse_twin_table(name)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
         if {*map(self.db.fold_case, fields)} - missing - created - written:
-            await self._protect_added_values(name, fields)
+            await self._protect_added_values(name, fields, appends=appends)
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims(name)
 
-    async def _protect_added_values(self, name: str, fields: Collection[str]) -> None:
-        """Raise Permanent if a new field has the name of a column that somebody has added to our table, and filled."""
+    async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
+        """An append does not record whether a table of the user had rows before it."""
         await self.refresh_claims(name)
-        if self.schemas.site or not await self.is_own_table(name) or await self.is_table_shared(name):
-            return
-        new = {*map(self.db.fold_case, fields)}
-        for column in await self.list_filled_columns(name):
-            if self.db.fold_case(column) in new:
-                raise Permanent(
-                    f"table {name}: the source now has a column {column}, which would overwrite the values that "
-                    "somebody has stored under that name in the copy; rename that column there, or set it to NULL",
-                    code="column",
-                )
+        has_written = self.has_claim(name, TableClaim.PUBLISHED) and self.has_claim(name, TableClaim.WROTE)
+        is_own = (has_written and not appends) or await self.is_own_table(name)
+        if is_own and not (self.schemas.site or await self.is_table_shared(name)):
+            refuse_added_values(f"table {name}", await self.list_filled_columns(name), fields, self.db.fold_case)
 
     async def _refuse_twin_table(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case.

@@ -411,7 +411,8 @@ class ShardWriter(SinkPart):
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
-        await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
+        written = [field for field in names if self.db.fold_case(field) not in computed]
+        await self.ownership.claim_fields(name, written, appends=not (self._key or self.replaces))
         if known and not (self.replaces and self.staged) and any(field.native for field in batch.schema.fields):
             await self._check_triggers(name, names)
         constrained = self.context.mode != "append" and not self.context.mixes_streams

@@ -10,13 +10,18 @@ from typing import Any
 
 import pyarrow as pa
 from deltalake import DeltaTable, write_deltalake
+from deltalake import Field as DeltaField
+from deltalake.schema import PrimitiveType
 from pyiceberg.catalog.sql import SqlCatalog
+from pyiceberg.table import Table
+from pyiceberg.types import StringType
 from pymongo import MongoClient
 
 from collect_node.plugin import Field, Record, Schema, Sink
 from collect_node.plugin.table_suite import TableTarget
 from collect_node.plugin.testing import FolderRoots
 from plugins.clickhouse.sink import ClickHouseSink
+from plugins.clickhouse.state import VERSIONS, build_view
 from plugins.mongodb.sink import MongoSink
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
@@ -25,6 +30,10 @@ from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.lakes.formats import FORMATS
 
 WITHOUT_JSON = TableTarget.column_types - {"json"}
+
+
+def _quote_text(text: str | None) -> str:
+    return "NULL" if text is None else f"'{text}'"
 
 
 class SqlTarget(TableTarget):
@@ -53,8 +62,12 @@ class SqlTarget(TableTarget):
         for row in rows:
             self.fetch_rows(f"INSERT INTO {name} VALUES ({', '.join(map(repr, row.values()))})")
 
-    def fill_column(self, name: str, column: str, text: str) -> bool:
-        self.fetch_rows(f"UPDATE {name} SET {column} = '{text}'")
+    def fill_column(self, name: str, column: str, text: str | None) -> bool:
+        self.fetch_rows(f"UPDATE {name} SET {column} = {_quote_text(text)}")
+        return True
+
+    def add_column(self, name: str, column: str) -> bool:
+        self.fetch_rows(f"ALTER TABLE {name} ADD COLUMN {column} text")
         return True
 
 
@@ -143,8 +156,19 @@ class ClickHouseTarget(SqlTarget):
     def read_table(self, name: str) -> list[Record]:
         return self._db.read_table(name)
 
-    def fill_column(self, name: str, column: str, text: str) -> bool:
-        self.fetch_rows(f"ALTER TABLE {name} UPDATE {column} = '{text}' WHERE 1 SETTINGS mutations_sync = 1")
+    def _find_storage(self, name: str) -> str:
+        return VERSIONS + name if self.describe_table(VERSIONS + name) else name
+
+    def fill_column(self, name: str, column: str, text: str | None) -> bool:
+        update = f"UPDATE {column} = {_quote_text(text)} WHERE 1 SETTINGS mutations_sync = 1"
+        self.fetch_rows(f"ALTER TABLE {self._find_storage(name)} {update}")
+        return True
+
+    def add_column(self, name: str, column: str) -> bool:
+        storage = self._find_storage(name)
+        self.fetch_rows(f"ALTER TABLE {storage} ADD COLUMN {column} Nullable(String)")
+        if storage != name:
+            self.fetch_rows(build_view(name, VERSIONS))
         return True
 
     def describe_table(self, name: str) -> Mapping[str, str]:
@@ -182,7 +206,10 @@ class MongoTarget(TableTarget):
     def describe_table(self, name: str) -> Mapping[str, str]:
         return {}
 
-    def fill_column(self, name: str, column: str, text: str) -> bool:
+    def add_column(self, name: str, column: str) -> bool:
+        return True
+
+    def fill_column(self, name: str, column: str, text: str | None) -> bool:
         with self.open_collection(name) as collection:
             collection.update_many({}, {"$set": {column: text}})
         return True
@@ -224,22 +251,35 @@ class LakeTarget(TableTarget):
         (metadata / "v1.metadata.json").write_bytes((metadata / Path(table.metadata_location).name).read_bytes())
         (metadata / "version-hint.text").write_text("1")
 
-    def fill_column(self, name: str, column: str, text: str) -> bool:
+    def fill_column(self, name: str, column: str, text: str | None) -> bool:
         if self._kind == "delta":
-            DeltaTable(self._folder / name).update(new_values={column: text})
+            DeltaTable(self._folder / name).update({column: _quote_text(text)})
             return True
+        with self._edit_iceberg_table(name) as table:
+            rows = table.scan().to_arrow()
+            index = rows.column_names.index(column)
+            table.overwrite(rows.set_column(index, column, pa.array([text] * len(rows), pa.string())))
+        return True
+
+    def add_column(self, name: str, column: str) -> bool:
+        if self._kind == "delta":
+            DeltaTable(self._folder / name).alter.add_columns([DeltaField(column, PrimitiveType("string"))])
+            return True
+        with self._edit_iceberg_table(name) as table, table.update_schema() as schema:
+            schema.add_column(column, StringType())
+        return True
+
+    @contextlib.contextmanager
+    def _edit_iceberg_table(self, name: str) -> Iterator[Table]:
         metadata = self._folder / name / "metadata"
         version = int((metadata / "version-hint.text").read_text())
         with SqlCatalog("user", uri="sqlite:///:memory:", warehouse=self._folder.as_uri()) as catalog:
             catalog.create_namespace("shop")
             table = catalog.register_table(f"shop.{name}", (metadata / f"v{version}.metadata.json").as_uri())
-            rows = table.scan().to_arrow()
-            index = rows.column_names.index(column)
-            table.overwrite(rows.set_column(index, column, pa.array([text] * len(rows))))
+            yield table
         written = (metadata / Path(table.metadata_location).name).read_bytes()
         (metadata / f"v{version + 1}.metadata.json").write_bytes(written)
         (metadata / "version-hint.text").write_text(str(version + 1))
-        return True
 
 
 TARGETS: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {
