@@ -236,7 +236,7 @@ class ListsCopies(Capability):
 
     @abstractmethod
     async def list_copies(self, task: str) -> Sequence[str]:
-        """List the names of the tables with one statement. Some may have been dropped or taken over since."""
+        """List the names of the tables with one statement. Some may have been dropped, or may not be the task's."""
 
 
 class OmitsTables(Capability):

@@ -48,6 +48,7 @@ from collect_node.plugin.tables import (
     check_table_options,
     find_unsupported_deletes,
 )
+from plugins.capabilities import ListsCopies
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
 from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
@@ -93,7 +94,7 @@ class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
         return find_unsupported_deletes(self.on_delete, usage)
 
 
-class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
+class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsCopies):
     """Tables of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     modes = frozenset({"upsert", "append", "replace"})
@@ -430,6 +431,9 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
             is_current = not has_loss or (await store.read_state()).number == state.number
             if is_current and not (has_loss and discard and not await store.commit_state(state)):
                 return positions
+
+    async def list_copies(self, task: str) -> Sequence[str]:
+        return await self._open_store(task).list_destinations()
 
     async def read_content(self, task: str) -> SinkContent:
         state = await self._open_store(task).load_state()

@@ -106,11 +106,20 @@ class StateStore:
     def name_table(self) -> str:
         return self.prefix + secrets.token_hex(8)
 
+    async def _select_rows(self, query: str) -> Sequence[Sequence[Any]]:
+        """Query the table of states; no rows if it does not exist."""
+        self._exists = self._exists or bool((await self._db.fetch_rows(f"EXISTS TABLE {STATE}"))[0][0])
+        return await self._db.fetch_rows(query) if self._exists else []
+
+    async def list_destinations(self) -> list[str]:
+        """List all tables in which the task has a state."""
+        prefix = f"{self.task} "
+        rows = await self._select_rows(f"SELECT DISTINCT label FROM {STATE} WHERE startsWith(label, {quote_text(prefix)})")
+        return [label.removeprefix(prefix) for (label,) in rows]
+
     async def read_state(self) -> State:
         """Return the state without changing anything. Its transfers may be unfinished."""
-        self._exists = self._exists or bool((await self._db.fetch_rows(f"EXISTS TABLE {STATE}"))[0][0])
-        query = f"SELECT state FROM {self._row} ORDER BY number DESC LIMIT 1"
-        rows = await self._db.fetch_rows(query) if self._exists else []
+        rows = await self._select_rows(f"SELECT state FROM {self._row} ORDER BY number DESC LIMIT 1")
         if not rows:
             return State()
         own_rows = f"that table and the rows of {STATE} whose label ends with its name,"

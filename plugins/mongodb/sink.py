@@ -61,6 +61,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
+from plugins.capabilities import ListsCopies
 from plugins.mongodb import runs, sites, validation, verify
 from plugins.mongodb.connection import (
     Collection,
@@ -110,7 +111,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
                 raise InvalidOption("types", f"{field}: {error}, {OBJECT_ID}") from None
 
 
-class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
+class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsCopies):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     operational_options = LOGIN | {"timeout"}
@@ -277,6 +278,12 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     @staticmethod
     def is_case_sensitive(options: MongoSinkOptions) -> bool:
         return "{stream}" not in options.url  # the names of databases are not
+
+    async def list_copies(self, task: str) -> Sequence[str]:
+        if STREAM_PLACEHOLDER in self.options.url:  # each stream has another database
+            return []
+        with translate_mongo_errors(self.options):
+            return await (await self._mongo.get_database())[sites.TASKS].distinct("collection", {"task": task})
 
     async def read_content(self, task: str) -> SinkContent:
         with translate_mongo_errors(self.options):

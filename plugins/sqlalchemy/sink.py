@@ -31,6 +31,7 @@ from collect_node.plugin.tables import (
     check_table_options,
     find_unsupported_deletes,
 )
+from plugins.capabilities import ListsCopies
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 
@@ -55,7 +56,7 @@ class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
         return find_unsupported_deletes(self.on_delete, usage)
 
 
-class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
+class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsCopies):
     """Tables of other SQL databases, through SQLAlchemy. Tested with Firebird."""
 
     modes = frozenset({"upsert", "append", "replace"})
@@ -126,6 +127,9 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         return await self._run(lambda writer: writer.verify_shards(context, shards, discard=discard))
+
+    async def list_copies(self, task: str) -> Sequence[str]:
+        return await self._run(lambda writer: writer.list_copies(task))
 
     async def read_content(self, task: str) -> SinkContent:
         return await self._run(lambda writer: writer.read_content(task))

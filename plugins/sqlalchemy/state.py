@@ -132,6 +132,17 @@ class TargetStore:
             state.tasks = msgspec.json.decode(content or "{}", type=dict[str, Task])
         return state
 
+    def read_all_states(self) -> list[TargetState]:
+        """Read the states for all values of the option `table`, except those of sites and of other versions."""
+        if not sa.inspect(self.db).has_table(self._positions.name, self.schema):
+            return []
+        contents = self.db.scalars(sa.select(self._positions.c.content)).all()
+        return [
+            msgspec.json.decode(content, type=TargetState)
+            for content in contents
+            if msgspec.json.decode(content, type=_Header).format == STATE_FORMAT
+        ]
+
     def _write_state(self, state: TargetState) -> None:
         if self._site_target:
             content = msgspec.json.encode(state.tasks)

@@ -504,6 +504,9 @@ class Writer:
     def read_history(self, task: str) -> SinkHistory:
         return self._store.read_state().get_task(task).history
 
+    def list_copies(self, task: str) -> list[str]:
+        return [name for state in self._store.read_all_states() for name in state.get_task(task).min_rows]
+
     def read_content(self, task: str) -> SinkContent:
         table = self.open_table()
         history = self.read_history(task)

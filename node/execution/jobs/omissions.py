@@ -85,7 +85,8 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
         _merge_names(total.left_out, differences.left_out)
         _merge_names(total.replaced_types, differences.replaced_types)
         if "" not in call.copied and not source.captures_changes:
-            stale = await find_stale_copies(plugins, index, ends[index + 1], present=names, stored=stored.columns)
+            tables = stored.columns if ends[index + 1] else None
+            stale = await find_stale_copies(plugins, index, present=names, stored=tables)
             total.stale_tables = sorted({*total.stale_tables, *stale})
     return total
 

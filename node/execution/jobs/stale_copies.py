@@ -8,29 +8,30 @@ import contextlib
 from collections.abc import Collection, Iterator
 from urllib.parse import unquote
 
-from collect_node.plugin import CollectError, Sink
+from collect_node.plugin import CollectError
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugins import JobPlugins
 from node.spec import streams
-from plugins.capabilities import ListsCopies
+from node.systems import find_table_option
+from plugins.capabilities import ListsCopies, require_capability
 from plugins.files.stores.address import open_store
 from state.facts import StreamPlan
 
 
 async def find_stale_copies(
-    plugins: JobPlugins, index: int, sink: Sink | None, *, present: Collection[str], stored: Collection[str]
+    plugins: JobPlugins, index: int, *, present: Collection[str], stored: Collection[str] | None
 ) -> list[str]:
     """Return the streams that the task selects, and that have rows in one sink but are not `present` in the source.
 
-    `sink`, `stored`: the sink and its tables, if it is a database.
+    `stored`: the tables of the sink, if they are known. The sink is then not asked unless one of them may be stale.
     """
     table = streams.add_subfolder(plugins.spec.sink[index], plugins.registry)
     known = {*present, *(f"{name}_{streams.hash_stream_name(name)}" for name in present)}
-    if isinstance(sink, ListsCopies):
-        pattern = str(table["table"])
-        names = {*_extract_stream_names(pattern, stored)} - known
-        if names:
-            names &= {*_extract_stream_names(pattern, await sink.list_copies(plugins.job.key.task))}
+    if issubclass(plugins.read_sink_options(index)[0], ListsCopies):
+        pattern = str(table.get(find_table_option(table["plugin"])))
+        may_be_stale = stored is None or not known.issuperset(_extract_stream_names(pattern, stored))
+        copies = await _list_copies(plugins, index) if streams.PLACEHOLDER in pattern and may_be_stale else ()
+        names = {*_extract_stream_names(pattern, copies)} - known
     elif str(table.get("path")).rstrip("/").endswith(f"/{streams.PLACEHOLDER}"):
         folders = await _list_folders(plugins, index, str(table["path"]).rstrip("/").rpartition("/")[0])
         expected = {streams.name_stream_folder(table, name) for name in known}
@@ -47,6 +48,14 @@ def _extract_stream_names(pattern: str, tables: Collection[str]) -> Iterator[str
     for table in tables:
         if placeholder and table.startswith(prefix) and table.endswith(suffix):
             yield table.removeprefix(prefix).removesuffix(suffix)
+
+
+async def _list_copies(plugins: JobPlugins, index: int) -> Collection[str]:
+    sink = await plugins.create_sink(index)
+    try:
+        return await require_capability(sink, ListsCopies).list_copies(plugins.job.key.task)
+    finally:
+        await sink.shutdown()
 
 
 async def _list_folders(plugins: JobPlugins, index: int, path: str) -> list[str]:

@@ -18,6 +18,7 @@ from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.tables.targets import TARGETS
 
 SHOP = [
     "CREATE TABLE towns (id bigint, part bigint, PRIMARY KEY (part, id))",
@@ -196,10 +197,16 @@ def test_objects_that_mysql_hides_are_said_to_be_unlisted(system: str, request: 
     assert (result.left_out, result.unlisted) == ({"function": ["tidy"], "trigger": ["t"]}, {})
 
 
-@pytest.mark.parametrize(
-    "sink", [("copy.db", "--sink-table", "raw_{stream}"), ("lake/",), ("delta:lake/",)], ids=["sql", "files", "delta"]
-)
-def test_the_copy_of_a_dropped_table_is_named(sink: tuple[str, ...], request: pytest.FixtureRequest) -> None:
+def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
+    if kind in ("files", "delta"):
+        return ("lake/",) if kind == "files" else ("delta:lake/",)
+    url = TARGETS[kind](request.getfixturevalue).locate_table("").get("url", "copy.db")
+    return f"sqlalchemy+{url}" if kind == "sqlalchemy" else url, "--sink-table", "raw_{stream}"
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "files", "delta", "mongodb", "clickhouse", "sqlalchemy"])
+def test_the_copy_of_a_dropped_table_is_named(kind: str, request: pytest.FixtureRequest) -> None:
+    sink = locate_sink(kind, request)
     shop = create_shop("sqlite", request, [f'CREATE TABLE "{name}" AS SELECT 1 AS id' for name in ("kept", "o/ld")])
     assert read_result(shop, *sink).stale_tables == []
     Path("other.csv").write_text("id\n1\n")
