@@ -253,6 +253,22 @@ class DestinationTable:
         if self.table is not None:
             self._db.execute(self.table.delete().where(*self.own_rows))
 
+    def clear_unique_columns(self, names: Collection[str]) -> None:
+        """Set those of the columns to NULL that take it and have a unique index. All rows must then be written again.
+
+        A column that a foreign key refers to stays, because ON UPDATE CASCADE would pass the NULL on.
+        """
+        table = self._require_table()
+        constraints = [rule for rule in table.constraints if isinstance(rule, sa.UniqueConstraint)]
+        indexes = [index for index in table.indexes if index.unique]
+        unique = {column.name.lower() for rule in constraints for column in rule.columns}
+        unique |= {column.name.lower() for index in indexes for column in index.columns}
+        for keys in sa.inspect(self._db).get_multi_foreign_keys(self._store.schema).values():
+            incoming = [key for key in keys if key["referred_table"].lower() == self.name.lower()]
+            unique -= {name.lower() for key in incoming for name in key["referred_columns"]}
+        if cleared := [self._columns[name] for name in unique.intersection(names) if self._columns[name].nullable]:
+            self._db.execute(table.update().where(*self.own_rows).values(dict.fromkeys(cleared)))
+
     def delete_absent_rows(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
         """Delete the rows whose key is not in the chunks, and return how many remain. The keys are held in memory."""
         names = [name.lower() for name in key]

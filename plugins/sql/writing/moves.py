@@ -9,10 +9,15 @@ or disabled for that, so it needs no special privilege, and a crash leaves nothi
 import contextlib
 import dataclasses
 import graphlib
+import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
 
+from collect_node.plugin import Permanent
 from collect_node.plugin.tables import explain_lost_values
-from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, join_and
+from collect_node.plugin.types import INTEGER_RANGES
+from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, TableSchema, join_and
 from plugins.sql.writing.constraints import Deletion, check_foreign_key, delete_together, find_blocking_key
 from plugins.sql.writing.schema_manager import SchemaManager
 
@@ -50,7 +55,7 @@ class RowMover:
     """Carries out moves. Needs a transaction.
 
     `keeps_rows`: update the rows of all referenced tables in place. That spares unchanged rows, but fails if two rows
-    swap the values of a unique index.
+    swap the values of a unique index, which then get no spare values.
     """
 
     db: Database
@@ -202,10 +207,61 @@ class RowMover:
         checkable = all({*key.columns} <= {*move.columns} for move, key in keys)
         suspends = len(moves) > 1 or (recursive and checkable) or (keys and not db.enforces_foreign_keys)
         async with db.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
-            await db.execute_together(inserts)
+            await self._execute_inserts(moves, inserts)
         for move, key in keys if suspended else ():
             stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
             await check_foreign_key(db, key, move.staged if {*key.columns} <= {*move.columns} else stored)
+
+    async def _execute_inserts(self, moves: Sequence[TableMove], inserts: Sequence[SqlCondition]) -> None:
+        """Rows that are updated in place may exchange the values of a unique index; see `unique_values`."""
+        updating = [
+            move for move in moves if move.key and (await self.schemas.read_write_rules(move.name)).unique_indexes > 1
+        ]
+        if updating and not self.keeps_rows:
+            with contextlib.suppress(Permanent):
+                async with self.db.savepoint(name="collect_attempt"):
+                    await self.db.execute_together(inserts)
+                return
+            for move in updating:
+                await self._park_values(move)
+        await self.db.execute_together(inserts)
+
+    async def _park_values(self, move: TableMove) -> None:
+        """Give the unique columns that are about to change values that no row needs, as far as their checks allow."""
+        db = self.db
+        table = self.schemas.quote_table(move.name)
+        described = await self.schemas.describe_table(move.name)
+        assert described is not None
+        incoming = await self.schemas.find_foreign_keys(move.name, incoming=True)
+        referenced = {name for key in incoming for name in key.referenced}  # ON UPDATE CASCADE would pass a NULL on
+        same = [f"staged.{move.columns[name].quoted} = {table}.{db.quote_name(name)}" for name in move.key]
+        only = await self.schemas.quote_only(move.name)
+        for name in await select_unique_columns(self.schemas, move.name, described, {*move.columns} - {*move.key}):
+            column = described.columns[name]
+            old = f"{table}.{column.quoted}"
+            new = f"staged.{move.columns[name].quoted}"
+            changes = f"SELECT 1 {move.staged.text} AND {' AND '.join(same)} AND ({old} <> {new} OR {new} IS NULL)"
+            nulls = ["NULL"] if column.nullable and name not in referenced else []
+            for spare in (*nulls, *await self._list_spare_expressions(move, column)):
+                with contextlib.suppress(Permanent):
+                    async with db.savepoint(name="collect_parking"):
+                        update = f"UPDATE {only} SET {column.quoted} = {spare} WHERE EXISTS ({changes})"
+                        await db.execute(update, *move.staged.values)
+                    break
+
+    async def _list_spare_expressions(self, move: TableMove, column: Column) -> list[str]:
+        """Return SQL that turns the distinct values of a column into unused ones; none for other types."""
+        if column.value_type.kind == "text":
+            return [f"replace('{secrets.token_hex(4)}_', '_', {column.quoted})"]  # the one concatenation that all have
+        if column.value_type.kind not in INTEGER_RANGES:
+            return []
+        table = self.schemas.quote_table(move.name)
+        [(lowest, highest)] = await self.db.fetch_rows(
+            f"SELECT min({column.quoted}), max({column.quoted}) FROM {table}"
+        )
+        staged = f"SELECT max(staged.{move.columns[column.name].quoted}) {move.staged.text}"
+        [(highest_staged,)] = await self.db.fetch_rows(staged, *move.staged.values)
+        return [f"{column.quoted} + {round_up_all([highest, highest_staged]) - int(lowest or 0)}"]
 
     async def _build_insert(self, move: TableMove) -> SqlCondition:
         db = self.db
@@ -216,3 +272,29 @@ class RowMover:
         end = db.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key) if move.key else ""
         into = db.build_insert_prefix(self.schemas.quote_table(move.name), db.quote_columns(move.columns))
         return SqlCondition(f"{into} {rows} {end}", move.staged.values)
+
+
+async def select_unique_columns(
+    schemas: SchemaManager, name: str, table: TableSchema | None, columns: Collection[str]
+) -> list[str]:
+    """Return those of the columns that can be updated, and that may have a unique index.
+
+    The columns of a partial index or of an expression are unknown, so all count then.
+    """
+    rules = await schemas.read_write_rules(name)
+    keys = {key for key in schemas.list_unique_keys(table) if {*key} <= {*table.columns}} if table else set()
+    indexed = {column for key in keys for column in key}
+    return [
+        column
+        for column in sorted(columns)
+        if (column in indexed or len(keys) < rules.unique_indexes) and column not in rules.generated | rules.frozen
+    ]
+
+
+def round_up_all(values: Sequence[Any]) -> int:
+    """Return an integer above all finite numbers among the values."""
+    highest = 0
+    for value in values:
+        with contextlib.suppress(ArithmeticError, TypeError, ValueError):
+            highest = max(highest, int(Decimal(value)))
+    return highest + 1

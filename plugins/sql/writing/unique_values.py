@@ -14,12 +14,12 @@ import secrets
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from datetime import date, timedelta
-from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES
 from plugins.sql.database import Column, SqlCondition
+from plugins.sql.writing.moves import round_up_all, select_unique_columns
 from plugins.sql.writing.net_changes import STAGED_VALUES, ChangeWriter, RowMove, join_on_key
 from plugins.sql.writing.writer import RefusedWrite, TableWrite
 
@@ -81,20 +81,13 @@ class MirrorWriter(ChangeWriter):
             parked += len(write.records)
 
     async def _list_unique_columns(self, write: TableWrite) -> dict[str, Column]:
-        """Map fields to their columns. The columns of a partial index or of an expression are unknown, so take all."""
-        rules = await self.schemas.read_write_rules(write.name)
+        """Map the fields that may have a unique index to their columns."""
         table = await self.schemas.describe_table(self.get_table(write.name))
-        keys = {key for key in self.schemas.list_unique_keys(table) if {*key} <= {*table.columns}} if table else set()
         columns = await self._find_columns(
             self.get_table(write.name), [name for name in write.values if name not in self._key]
         )
-        indexed = {name for key in keys for name in key}
-        return {
-            field: column
-            for field, column in columns.items()
-            if (column.name in indexed or len(keys) < rules.unique_indexes)
-            and column.name not in rules.generated | rules.frozen
-        }
+        unique = await select_unique_columns(self.schemas, write.name, table, {own.name for own in columns.values()})
+        return {field: column for field, column in columns.items() if column.name in unique}
 
     async def _find_highest(self, writes: Sequence[TableWrite], field: str, column: Column) -> int:
         """Return an integer above the stored and the new numbers of a column; 0 for other types."""
@@ -102,7 +95,7 @@ class MirrorWriter(ChangeWriter):
             return 0
         table = self.schemas.quote_table(self.get_table(writes[0].name))
         [[stored]] = await self.db.fetch_rows(f"SELECT max({column.quoted}) FROM {table}")
-        return _round_up_all([stored, *(value for write in writes for value in write.values.get(field, ()))])
+        return round_up_all([stored, *(value for write in writes for value in write.values.get(field, ()))])
 
     async def _replace_changing_values(self, write: TableWrite, field: str, column: Column, spare: list[Any]) -> None:
         name = self.get_table(write.name)
@@ -153,15 +146,6 @@ class MirrorWriter(ChangeWriter):
 
 def _is_numeric(column: Column) -> bool:
     return column.value_type.kind in (*INTEGER_RANGES, *FLOAT_KINDS, "decimal")
-
-
-def _round_up_all(values: Sequence[Any]) -> int:
-    """Return an integer above all finite numbers among the values."""
-    highest = 0
-    for value in values:
-        with contextlib.suppress(ArithmeticError, TypeError, ValueError):
-            highest = max(highest, int(Decimal(value)))
-    return highest + 1
 
 
 def _list_spare_values(column: Column, new: Sequence[Any], start: int) -> list[Any]:

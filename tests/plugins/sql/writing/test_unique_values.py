@@ -30,21 +30,39 @@ def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Warehouse]:
 class MirrorTable:
     """The user's table `t`, into which a change stream writes. `rows`: what it must hold."""
 
-    def __init__(self, db: Warehouse) -> None:
+    def __init__(self, db: Warehouse, on_delete: str | None = None) -> None:
         self._db = db
+        self._on_delete = on_delete
         self._position = 0
         self.rows: dict[int, Record] = {}
 
     async def commit_changes(self, changes: Sequence[Record]) -> list[int]:
         """Return the keys of the rows that were refused."""
+        records = [{CHANGE: "update", **change} for change in changes]
+        refused = await self._commit_steps((ChangeStep(), records))
+        self.rows |= {row["id"]: {**self.rows.get(row["id"], {}), **row} for row in changes if row["id"] not in refused}
+        self._check_rows()
+        return refused
+
+    async def load_rows(self, rows: Sequence[Record]) -> None:
+        load = f"load{self._position}"
+        records = [{CHANGE: "read", **row} for row in rows]
+        assert not await self._commit_steps(
+            (ChangeStep(action="begin", load=load), []), (ChangeStep(load=load), records)
+        )
+        await self._commit_steps((ChangeStep(action="swap", load=load), []))
+        self.rows = {row["id"]: row for row in rows}
+        self._check_rows()
+
+    async def _commit_steps(self, *steps: tuple[ChangeStep, Sequence[Record]]) -> list[int]:
         sink = self._db.plugin()
-        options = sink.Options(table="t", **self._db.options)
+        options = sink.Options(table="t", on_delete=self._on_delete, **self._db.options)
         await sink.initialize(make_context(options, roots=self._db.roots))
         refused = list[int]()
-        records = [{CHANGE: "update", **change} for change in changes]
         try:
             await sink.open(SinkContext(task="a", run="1", shard="0", mode="upsert", changes=True))
-            await sink.write(Batch("t", records, None, None, schema=SCHEMA, change=ChangeStep()))
+            for step, records in steps:
+                await sink.write(Batch("t", records, None, None, schema=SCHEMA, change=step))
             while True:
                 try:
                     await sink.commit(self._position or None, Checkpoint(self._position + 1))
@@ -54,10 +72,11 @@ class MirrorTable:
         finally:
             await sink.shutdown()
         self._position += 1
-        self.rows |= {row["id"]: {**self.rows.get(row["id"], {}), **row} for row in changes if row["id"] not in refused}
+        return refused
+
+    def _check_rows(self) -> None:
         stored = self._db.select_rows("id, place, email, body")
         assert stored == Counter((row["id"], row["place"], row["email"], row["body"]) for row in self.rows.values())
-        return refused
 
 
 def build_row(key: int, value: int) -> Record:
@@ -85,6 +104,31 @@ async def test_values_are_permuted(db: Warehouse, obstacle: str) -> None:
     assert db.select_rows("count(*)", "WHERE memo = id") == {(ROWS,): 1}
     if has_child:
         assert len(db.run("SELECT * FROM child")) == ROWS
+
+
+@pytest.mark.parametrize("obstacle", ["reference", "kept rows"])
+async def test_values_are_permuted_by_a_load(db: Warehouse, obstacle: str) -> None:
+    """Both obstacles make the load update the rows in place."""
+    has_child = obstacle == "reference" and db.dialect != "duckdb"
+    db.run("CREATE TABLE t (id int PRIMARY KEY, place int NOT NULL UNIQUE, email varchar(40) NOT NULL UNIQUE, "
+           "born date UNIQUE, body varchar(9))")  # fmt: skip
+    table = MirrorTable(db, on_delete="delete" if obstacle == "reference" else "keep")
+    await table.load_rows([build_row(key, key) for key in range(20)])
+    if has_child:
+        db.run("CREATE TABLE child (parent int, FOREIGN KEY (parent) REFERENCES t (id) ON DELETE CASCADE)")
+        db.run("INSERT INTO child SELECT id FROM t")
+    await table.load_rows([build_row(*pair) for pair in enumerate(random.Random(obstacle).sample(range(20), 20))])
+    if has_child:
+        assert len(db.run("SELECT * FROM child")) == 20
+
+
+@pytest.mark.parametrize("db", ["firebird"], indirect=True)
+@pytest.mark.filterwarnings("ignore:.*Connection.__stmt_deleted:pytest.PytestUnraisableExceptionWarning")
+async def test_sqlalchemy_permutes_values_by_a_load(db: Warehouse) -> None:
+    db.run("CREATE TABLE t (id int PRIMARY KEY, place int UNIQUE, email varchar(40), born date, body varchar(9))")
+    table = MirrorTable(db)
+    for shift in (0, 1):
+        await table.load_rows([build_row(key, (key + shift) % 3) for key in range(3)])
 
 
 async def test_only_a_real_duplicate_is_refused(db: Warehouse) -> None:
