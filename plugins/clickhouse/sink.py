@@ -249,7 +249,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         for stager in self._stagers.values():
-            await stager.insert_pending()
+            with self._names.blame(stager.write.visible):
+                await stager.insert_pending()
         writes = [stager.write for stager in self._stagers.values() if stager.write.staged or stager.write.replaces]
 
         async def advance(state: State) -> Sequence[StagedWrite]:

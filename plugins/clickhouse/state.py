@@ -114,7 +114,9 @@ class StateStore:
     async def list_destinations(self) -> list[str]:
         """List all tables in which the task has a state."""
         prefix = f"{self.task} "
-        rows = await self._select_rows(f"SELECT DISTINCT label FROM {STATE} WHERE startsWith(label, {quote_text(prefix)})")
+        rows = await self._select_rows(
+            f"SELECT DISTINCT label FROM {STATE} WHERE startsWith(label, {quote_text(prefix)})"
+        )
         return [label.removeprefix(prefix) for (label,) in rows]
 
     async def read_state(self) -> State:

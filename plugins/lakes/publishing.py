@@ -104,6 +104,8 @@ class TablePublisher:
     def __init__(self, folder: TaskFolder, get_table: Callable[[str], LakeTable[Any]]) -> None:
         self.folder = folder
         self.get_table = get_table
+        self._snapshots: dict[tuple[str, int], Snapshot] = {}
+        """A table and a marker -> the snapshot with which `add_commits` has checked the successor of that commit."""
 
     def add_commits(self, state: TaskState, commits: Mapping[str, PendingCommit], generation: int) -> TaskState:
         """Return the state with further pending commits. Raises Permanent if a table would refuse one."""
@@ -113,6 +115,8 @@ class TablePublisher:
             table = self.get_table(name)
             with blame_table(name):
                 record, commit = self._admit_commit(table, tables.get(name), wanted)
+                if commit.continues and not commit.replaces and name in tables and name not in pending:
+                    self._check_continuation(name, record, commit)
             # The clock keeps markers rising even if the state was lost.
             last = max(record.marker, pending[name].marker if name in pending else 0)
             pending[name] = replace(commit, marker=max(last + 1, int(table.context.clock() * 1e6)))
@@ -137,6 +141,19 @@ class TablePublisher:
             protect_added_values(table, record, commit.staged)
         return record, commit
 
+    def _check_continuation(self, name: str, record: TableRecord, commit: PendingCommit) -> None:
+        """Raise Permanent if a table cannot take further changes. Once they are pending, they hold back all tables."""
+        table = self.get_table(name)
+        snapshot = load_writable(table)
+        if describe_loss(snapshot, record, min_rows=1):
+            state = self.folder.state.read()
+            if name in state.pending or state.tables[name].marker != record.marker:
+                return  # another node has committed, so this one will not
+        _require_earlier_commits(table, snapshot, commit, record)
+        choose_schema(table, snapshot, commit)
+        if snapshot:
+            self._snapshots[name, record.marker] = snapshot
+
     def _is_handed_over(self, table: LakeTable[Any]) -> bool:
         """`take_over` notes that next to the table, whereas a mirror of several tables has its state elsewhere."""
         record = TaskFolder(table.store, self.folder.task).state.read().tables.get("")
@@ -160,7 +177,7 @@ class TablePublisher:
         commit = state.pending[name]
         record = state.tables[name]
         for attempt in range(MAX_COMMIT_ATTEMPTS):
-            snapshot = load_writable(table)
+            snapshot = self._snapshots.pop((name, record.marker), None) or load_writable(table)
             if snapshot and snapshot.marker == commit.marker:
                 return self._maintain_table(table, snapshot, replace(record, marker=commit.marker, rows=snapshot.rows))
             if self.folder.state.read().pending.get(name) != commit:

@@ -29,6 +29,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
     Verifiable,
+    blame_table,
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
@@ -367,7 +368,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 loaded[name] = join_staged([loaded[name], rows])
             elif load and (rows.files or (name, load) in {(table, step.load) for table, step in actions}):
                 remedy = f"to start it again, run `{self.context.refresh_command}`"
-                raise Permanent(f"the load of {name or self.options.path} is lost; {remedy}", code="sink-behind")
+                with blame_table(name):
+                    raise Permanent(f"the load of {name or self.options.path} is lost; {remedy}", code="sink-behind")
             elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
                 replaces = self._starts_afresh(name)
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)

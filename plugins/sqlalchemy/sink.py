@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Permanent,
     PluginContext,
     Position,
     Repairable,
@@ -109,7 +110,11 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         self._records = self._bytes = 0
-        await self._run(lambda writer: writer.commit_shard(expected, to))
+        try:
+            await self._run(lambda writer: writer.commit_shard(expected, to))
+        except Permanent:
+            with self._writer.blame_commit() if self._writer else contextlib.nullcontext():
+                raise
 
     async def publish(self, run: RunSummary) -> None:
         await self._run(lambda writer: writer.publish_run(run))

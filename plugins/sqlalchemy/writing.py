@@ -80,6 +80,7 @@ class Writer:
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
         self._names = DestinationNames()
+        self._failed_table = ""
         self._checked_fields: dict[str, set[str]] = {}
         """Table -> the fields that have passed `_protect_added_values`, in lower case."""
 
@@ -258,6 +259,10 @@ class Writer:
                 self._context.count_changed_values(name, "an empty value was stored as null", empty)
         return reasons
 
+    def blame_commit(self) -> contextlib.AbstractContextManager[None]:
+        """Return `blame_table` for the table at which the last commit has failed."""
+        return self._names.blame(self._failed_table)
+
     def commit_shard(self, expected: Position, to: Checkpoint) -> None:
         writes = self._writes
         self._writes = []
@@ -286,13 +291,15 @@ class Writer:
         trial = self._store.db.begin_nested()
         replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete == "delete")
         for name in hidden - unchecked if replaces or self._is_mirror else ():
-            tables[name].delete_all()
+            with self._blame_table(name):
+                tables[name].delete_all()
         for write in writes:
             table = tables[write.table]
             is_checked = write.table not in unchecked
-            if is_checked and write.step.action == "truncate":
-                table.delete_all()
-            reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
+            with self._blame_table(write.table):
+                if is_checked and write.step.action == "truncate":
+                    table.delete_all()
+                reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
             errors += [RecordError(write.records[index], reason, code="refused") for index, reason in reasons.items()]
             kept.append(write.drop_rows(reasons) if reasons else write)
         trial.rollback()
@@ -304,6 +311,7 @@ class Writer:
         self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState, *, searches: bool = False
     ) -> None:
         shard = self._shard
+        self._failed_table = ""
         task = state.get_task(shard.task)
         trial = deepcopy(task)  # CommitFirst stores the state, which must not have moved by then
         run = trial.commit_shard(shard, self._options.on_delete, expected, to)
@@ -315,22 +323,31 @@ class Writer:
         records -= 0 if self._is_mirror else sum(len(write.chunk.deleted) for write in writes)
         task.commit_shard(shard, self._options.on_delete, expected, replace(to, committed_records=records))
         for write in writes:
-            if write.step.action:
-                self._apply_action(state, write, tables)
-            elif write.step.load:
-                load = self._get_load(task, write.table, write.step.load)
-                load.columns = merge_columns(load.columns, write.fields)
-                load.key = [*write.key]
-                load.rows += self._stage_chunk(state, write.chunk)
-            elif run.is_staged:
-                rows = self._stage_chunk(state, write.chunk)
-                task.stage_rows(
-                    shard, TableChange(table=write.table, rows=rows, columns=[*write.fields], key=[*write.key])
-                )
-            else:
-                self._write_rows(state, shard.task, tables[write.table], [write.chunk], write.key, in_order=searches)
+            with self._blame_table(write.table):
+                if write.step.action:
+                    self._apply_action(state, write, tables)
+                elif write.step.load:
+                    load = self._get_load(task, write.table, write.step.load)
+                    load.columns = merge_columns(load.columns, write.fields)
+                    load.key = [*write.key]
+                    load.rows += self._stage_chunk(state, write.chunk)
+                elif run.is_staged:
+                    rows = self._stage_chunk(state, write.chunk)
+                    change = TableChange(table=write.table, rows=rows, columns=[*write.fields], key=[*write.key])
+                    task.stage_rows(shard, change)
+                else:
+                    table = tables[write.table]
+                    self._write_rows(state, shard.task, table, [write.chunk], write.key, in_order=searches)
         if shard.consumed:
             task.min_rows = {}
+
+    @contextlib.contextmanager
+    def _blame_table(self, name: str) -> Iterator[None]:
+        """Also note the table for `blame_commit`, because an error of the driver is translated only later."""
+        self._failed_table = name
+        with self._names.blame(name):
+            yield
+        self._failed_table = ""
 
     def _stage_chunk(self, state: TargetState, chunk: Chunk) -> list[int]:
         return [self._store.add_chunk(state, chunk)] if chunk.rows else []
@@ -368,7 +385,7 @@ class Writer:
                 fields = staged.columns
                 key = staged.key
                 check = self._report_lost_values(table, self._shard.task, staged, starts_over=True)
-            with self._names.blame(name), check:
+            with self._blame_table(name), check:
                 fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
                 table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
@@ -388,9 +405,26 @@ class Writer:
         task = state.get_task(self._shard.task)
         staged = self._get_load(task, table.name, load)
         self._delete_replaced_rows(state, self._shard.task, table, staged)
-        chunks = self._store.read_chunks(staged.rows)
-        self._write_rows(state, self._shard.task, table, chunks, staged.key)
+        self._write_replacing_rows(state, self._shard.task, table, staged)
         del task.loads[table.name]
+
+    def _write_replacing_rows(
+        self, state: TargetState, task: str, table: DestinationTable, change: TableChange[int]
+    ) -> None:
+        """Write the rows after `_delete_replaced_rows`. Those that have stayed may exchange their unique values."""
+        if change.key and table.foreign:
+            try:
+                with self._store.db.begin_nested():
+                    self._write_rows(state, task, table, self._store.read_chunks(change.rows), change.key)
+            except sa.exc.DBAPIError as error:
+                if not is_refusal(error):
+                    raise
+                table.clear_unique_columns(
+                    {field.name.lower() for field in change.columns} - {*map(str.lower, change.key)}
+                )
+            else:
+                return
+        self._write_rows(state, task, table, self._store.read_chunks(change.rows), change.key)
 
     def _choose_merge_key(self, table: DestinationTable, task: str, change: TableChange[int]) -> list[str]:
         """Return the key by which replaced rows are updated in place, which keeps the values of the user's columns."""
@@ -497,7 +531,9 @@ class Writer:
             if change.replaces:
                 change.key = self._choose_merge_key(table, run.task, change)
                 self._delete_replaced_rows(state, run.task, table, change)
-            self._write_rows(state, run.task, table, self._store.read_chunks(change.rows), change.key)
+                self._write_replacing_rows(state, run.task, table, change)
+            else:
+                self._write_rows(state, run.task, table, self._store.read_chunks(change.rows), change.key)
 
     # ---- what the destination holds
 

@@ -148,6 +148,17 @@ async def test_a_reload_keeps_the_values_of_an_added_column_or_waits(job: Job, s
     assert (await job.run()).state == "succeeded"
 
 
+async def test_a_fault_at_the_commit_of_sqlalchemy_stops_one_table(job: Job, shop: ScratchDatabase) -> None:
+    shop.run("CREATE TABLE tags (id int PRIMARY KEY)", "INSERT INTO tags VALUES (1)")
+    query_mirror(job, "VACUUM")
+    sink = {"plugin": "sqlalchemy", "url": f"sqlite:///{job.name}.db", "table": "{stream}"}
+    await job.submit(follow_shop(shop), sink, mode="incremental")
+    query_mirror(job, "CREATE TRIGGER closed BEFORE DELETE ON tags BEGIN SELECT RAISE(ABORT, 'closed'); END")
+    shop.run("BEGIN", "INSERT INTO orders VALUES (4, 4)", "TRUNCATE tags", "COMMIT")
+    assert "tags is stopped" in str((await job.run()).error)
+    assert (query_mirror(job), query_mirror(job, "SELECT id FROM tags")) == ([1, 2, 3, 4], [1])
+
+
 async def test_several_tables_cannot_share_one_mirror(job: Job, shop: ScratchDatabase) -> None:
     with pytest.raises(ProblemError, match="several tables in one"):
         await job.submit(follow_shop(shop), mirror_into(job) | {"table": "t"}, mode="incremental", combine_streams=True)

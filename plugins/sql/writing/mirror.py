@@ -238,9 +238,10 @@ class Mirror(SinkPart):
     async def _retry_refusals(self, refusals: _Refusals) -> _Refusals:
         """Repeat the refused writes for as long as one succeeds. A row may have needed one of another table."""
         while 0 < len(before := refusals) < MAX_REFUSALS:
-            refusals = [
-                (target, again) for target, old in before for again in await target.write([old.write], search=True)
-            ]
+            refusals = []
+            for writer, old in before:
+                with self._names.blame(old.write.name):
+                    refusals += [(writer, again) for again in await writer.write([old.write], search=True)]
             if len(refusals) == len(before):
                 break
         return refusals
