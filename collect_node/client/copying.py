@@ -54,6 +54,7 @@ def copy(
     follow: bool = False,
     keep_slot: bool = False,
     full_refresh: bool = False,
+    stream: str | Sequence[str] = (),
     accept_new: bool = False,
     reload: bool = False,
     save: Address | None = None,
@@ -97,6 +98,7 @@ def copy(
         follow: Keep applying the changes of PostgreSQL, until `timeout` or an interruption.
         keep_slot: With `follow`, keep the replication slot, so that the next call continues.
         full_refresh: Start from the beginning, and replace the earlier copy.
+        stream: With `follow` and `full_refresh`, load only these tables again.
         accept_new: Copy the new tables and columns that a mask holds back.
         reload: Load all rows again by key, and keep the other rows of the copy.
         save: Copy nothing, but write this task file for a mesh.
@@ -117,7 +119,7 @@ def copy(
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
-        "keep-slot": keep_slot,
+        "keep-slot": keep_slot, "stream": stream,
     }  # fmt: skip
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:

@@ -1,5 +1,7 @@
 """What a database must provide so that its changes can be followed."""
 
+import glob
+import json
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -142,6 +144,18 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
         options: Any = self.options
         wanted = not options.tables or _matches_any(name, options.tables)
         return wanted and not _matches_any(name, options.exclude) and not name.startswith("_collect_")
+
+    def explain_refused_tables(self, problems: Mapping[str, str], kind: str = "table") -> list[str]:
+        """Return the sentences with which a new task is refused. `problems`: table -> why it cannot be followed.
+
+        The user is present then, and decides between the remedy of a table and a copy without it.
+        """
+        sentences = [f"{kind} {name}: {problem}" for name, problem in problems.items()]
+        if sentences and not self.only_table:
+            options: Any = self.options
+            patterns = json.dumps([*options.exclude, *map(glob.escape, problems)], ensure_ascii=False)
+            sentences[-1] += f". To follow only the other {kind}s, set exclude = {patterns} in the source"
+        return sentences
 
     # ---- the log
 

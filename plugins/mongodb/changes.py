@@ -143,9 +143,9 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 entries = await self._list_entries(self.selects_table)
             followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
             problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}
-            stopped = [f"collection {name}: {problem}" for name, problem in problems.items() if problem]
-            if stopped and changes.refuses_tables:
-                raise Permanent("; ".join(stopped), code="table")
+            refused = {name: problem for name, problem in problems.items() if problem}
+            if refused and changes.refuses_tables:
+                raise Permanent("; ".join(self.explain_refused_tables(refused, "collection")), code="table")
             if not entries:
                 raise Permanent(
                     "no collection is selected; check the database in url, and tables", code="source-missing"

@@ -132,14 +132,16 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             server = await MysqlServer.read(db)
             keys = {}
             warnings = []
+            refused = {}
             problems = await self._list_problems(db, server)
             for name in await self.list_table_names(db):
                 if (table := await read_definition(db, (self._database, name))) is not None:
                     keys[name] = [*table.described.primary_key] if table.described else []
                     if not changes.get_rules(name).skip:
-                        problems += [f"table {name}: {table.problem}"] * bool(table.problem and changes.refuses_tables)
+                        if table.problem and changes.refuses_tables:
+                            refused[name] = table.problem
                         warnings += [f"table {name}: {table.warning}"] * bool(table.warning)
-            self._require_nothing(db, problems)
+            self._require_nothing(db, [*problems, *self.explain_refused_tables(refused)])
             await self.require_named_tables(db)
             return ChangePreview(keys=keys, warnings=[*await server.list_risks(db), *warnings])
 

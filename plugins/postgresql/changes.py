@@ -242,11 +242,14 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             followed = [table for table in tables if not changes.get_rules(table.name).skip]
             problems = await self._slot.list_missing_settings(db, followed)
             is_listed = not self._slot.owns_publication and await self._slot.has_publication(db)
+            refused = {}
             for table in followed if changes.refuses_tables else ():
-                if problem := table.find_problem():
-                    problems.append(f"table {table.name}: {problem}")
+                reasons = [table.find_problem()]
                 if is_listed and table.membership is None and table.is_safe_to_publish:
-                    problems.append(f"table {table.name}: {self._slot.explain_unpublished(db, table)}")
+                    reasons.append(self._slot.explain_unpublished(db, table))
+                if any(reasons):
+                    refused[table.name] = ". Also, ".join(filter(None, reasons))
+            problems += self.explain_refused_tables(refused)
             if problems:
                 raise Permanent(f"{db.label}: " + ". Also, ".join(problems), code="server")
             risks = await self._slot.list_risks(db, is_temporary=self.options.temporary_slot)

@@ -5,7 +5,7 @@ import dataclasses
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
@@ -66,6 +66,16 @@ class CopyArguments:
     def channel(self) -> int | None:
         """The socket of the calling Python program, if that is the source or the sink."""
         return parse_caller_address(self.source) or parse_caller_address(self.sink)
+
+    def list_task_options(self) -> list[str]:
+        """List the options that were given, and that a task file replaces."""
+        spelled = {"tables": "table", "sink_format": "format", "functions": "transform"}
+        names = [
+            argument.name
+            for argument in fields(self)
+            if argument.name not in ("source", "sink", "settings", "limit") and getattr(self, argument.name)
+        ]
+        return [f"--{spelled.get(name, name).replace('_', '-')}" for name in names]
 
     def __post_init__(self) -> None:
         """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""

@@ -42,6 +42,7 @@ def copy_data(
     follow: Annotated[Flag, Parameter(help="Keep applying the changes of a database, until Ctrl-C.")] = False,
     keep_slot: Annotated[Flag, Parameter(help="With --follow: keep the replication slot for the next call.")] = False,
     full_refresh: Annotated[Flag, Parameter(help="Start from the beginning, and replace the earlier copy.")] = False,
+    stream: Annotated[RepeatedOption, Parameter(help="With --follow --full-refresh: load only this table again.")] = (),
     accept_new: Annotated[Flag, Parameter(help="Copy the new tables and columns that a mask holds back.")] = False,
     reload: Annotated[Flag, Parameter(help="Load all rows again by key, and keep the other rows of the copy.")] = False,
     save: Annotated[Path | None, Parameter(help="Copy nothing, but write this task file for a mesh.")] = None,
@@ -69,6 +70,8 @@ def copy_data(
         raise UsageError(f"unknown option {unknown.partition('=')[0]}; `collect copy --help` lists the options")
     if reload and full_refresh:
         raise UsageError("--reload keeps the rows that --full-refresh drops; leave out one of them")
+    if stream and not full_refresh:
+        raise UsageError("--stream needs --full-refresh; to choose the tables to copy, use --table")
     if reload and accept_new:
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
     from node.cli.copy import session
@@ -86,5 +89,6 @@ def copy_data(
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
     return session.run_copy_command(
-        arguments, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload, output=output
-    )
+        arguments, yes=yes, full_refresh=full_refresh, streams=stream, accept_new=accept_new, reload=reload,
+        output=output,
+    )  # fmt: skip

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import errno
 import uuid
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -399,9 +400,11 @@ class Copier:
         plugins = [sink["plugin"] for sink in self._job.task.spec.sink if find_table_option(sink["plugin"])]
         return not all(issubclass(self._registry.get_sink(plugin), Verifiable) for plugin in plugins)
 
-    def _confirm_losses(self, *, replaces: bool, means_to_replace: bool = True) -> None:
-        """Ask about what the run would destroy, unless the user has agreed to that in this call."""
-        sinks = [sink for sink in self._list_sinks() if not (self._job.spool and sink.table.get("path"))]
+    def _confirm_losses(self, *, replaces: bool, means_to_replace: bool = True, only: Sequence[str] = ()) -> None:
+        """Ask about what the run would destroy, unless the user has agreed to that. `only`: in these streams."""
+        streams = [stream for stream in self._streams if not only or stream.name in ("", *only)]
+        sinks = [sink for stream in streams for sink in stream.sinks]
+        sinks = [sink for sink in sinks if not (self._job.spool and sink.table.get("path"))]
         is_forgotten = self._is_incremental and not all(self._is_own(sink) for sink in sinks if sink.identity)
         follows = self._registry.get_source(self._job.task.spec.source["plugin"]).captures_changes
         intent = CopyIntent(

@@ -15,7 +15,7 @@ from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
 from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
-from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
+from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message, translate_table_refresh
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
 from node.cli.failures import UsageError, sanitize_text
@@ -23,6 +23,7 @@ from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import PLACEHOLDER, fill_stream_name
+from plugins.option_decoding import find_nearest_name
 
 STATUS_SECONDS = 60.0
 """The time between two lines of status, if standard error is not a terminal."""
@@ -35,7 +36,10 @@ UNKNOWN_SLOT_WARNING = (
 
 
 class FollowDisplay(ProgressBars):
-    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date."""
+    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date.
+
+    `continues`: an earlier call has finished the first load. `translate`: rewrites a message before the usual rules.
+    """
 
     def __init__(
         self,
@@ -45,12 +49,14 @@ class FollowDisplay(ProgressBars):
         is_terminal: bool,
         format_drop: Callable[[str], str] | None,
         continues: bool,
+        translate: Callable[[str], str],
     ) -> None:
         super().__init__((), is_shown=False)
         self._node = node
         self._is_terminal = is_terminal
         self._format_drop = format_drop
         self._continues = continues
+        self._translate = translate
         self._stopped = set[str]()
         self._deliver_files = deliver_files
         self._started = time.time()
@@ -103,22 +109,23 @@ class FollowDisplay(ProgressBars):
         stopped = {name for name, state in tables.items() if state.shown_status == "stopped"}
         for name in sorted(stopped - self._stopped):
             self.print_event(f"Stopped {name}. The other tables continue.")
-        if self.loaded is not None:
+        if self.loaded is not None or self._continues:
             for name in sorted(loading - self._loading):
                 self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
             for name in sorted((self._loading | self._stopped) - loading):
                 if name in tables and tables[name].live:
                     self.print_event(f"Loaded {name}")
-        elif not loading:
+        if self.loaded is None and not loading:
             self.loaded = written
-            is_new = self._loading or not self._continues
-            done = f"The first load is done: {written:,} rows" if is_new else "Continuing where the last call ended"
+            done = f"The first load is done: {written:,} rows"
+            if self._continues:
+                done = "Continuing where the last call ended"
             self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
         self._loading = loading
         self._stopped = stopped
 
     def print_event(self, text: str) -> None:
-        print("\r\x1b[K" * self._is_terminal + translate_message(text), file=sys.stderr, flush=True)
+        print("\r\x1b[K" * self._is_terminal + translate_message(self._translate(text)), file=sys.stderr, flush=True)
 
     def _print_status(self, text: str) -> None:
         if self._is_terminal:
@@ -134,6 +141,8 @@ class Follower(Copier):
 
     _display: FollowDisplay | None = None
     _has_compared = False
+    _continues = False
+    """An earlier call has finished the first load, and this one goes on from its position."""
 
     async def copy(self) -> None:
         try:
@@ -143,12 +152,12 @@ class Follower(Copier):
                 raise
             if self._display.loaded is None:
                 outcome = "starts it again" if self._has_temporary_slot else "continues it"
-                raise CopyFailed(
-                    f"interrupted during the first load; the same command {outcome}", "interrupted", INTERRUPTED
-                ) from None
+                moment = "before all tables had caught up" if self._continues else "during the first load"
+                reason = f"interrupted {moment}; the same command {outcome}"
+                raise CopyFailed(reason, "interrupted", INTERRUPTED) from None
             self._finish_run(describe_with_streams(self._node.open_task()), "")
         finally:
-            self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
+            self.result.warnings = [self._translate(text) for text in self.result.warnings if text != RESUMED_WARNING]
             if self._display is not None and self._keeps_slot:
                 self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
 
@@ -162,6 +171,14 @@ class Follower(Copier):
         has_slot = self._registry.format_release(source)
         return bool(has_slot) and not self._has_temporary_slot
 
+    def _translate(self, text: str) -> str:
+        """With a temporary slot, no call can load a single table."""
+        return text if self._has_temporary_slot else translate_table_refresh(text)
+
+    def _find_position(self) -> ChangePosition | None:
+        reader = self._node.find_task()
+        return find_change_position(reader.live_task) if reader else None
+
     async def _prepare_run(self) -> None:
         spec = self._job.task.spec
         is_single = spec.source.get("table") or spec.source.get("collection")
@@ -173,11 +190,35 @@ class Follower(Copier):
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._options.reload:
             raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")
+        if self._has_temporary_slot and self._options.streams:
+            raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
+        if position := self._find_position():
+            self._continues = not any(state.load and not state.reason for state in position.tables.values())
         await super()._prepare_run()
         for warning in self.result.warnings:
             print(f"warning: {translate_message(warning)}", file=sys.stderr)
+
+    async def _start_over(self) -> None:
+        if self._options.streams:
+            await self._refresh_tables([*self._options.streams])
+        else:
+            self._continues = False
+            await super()._start_over()
+
+    async def _refresh_tables(self, names: list[str]) -> None:
+        """Load some tables again, and continue the others."""
+        position = self._find_position()
+        written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
+        if position is None or not all(map(self._is_own, written)):
+            raise UsageError("there is no earlier call of this command to continue; leave out --stream")
+        for name in names:
+            if name not in position.tables:
+                near = find_nearest_name(name, position.tables)
+                raise UsageError(f"--stream: the copy has no table {name!r}" + f"; did you mean {near}?" * bool(near))
+        self._confirm_losses(replaces=True, only=names)
+        await self._start_run(refreshed=names)
 
     async def _wait_for_progress(self, task: Task) -> None:
         """Compare the definitions after the first load, because the node has stopped when a signal ends the copy."""
@@ -196,7 +237,8 @@ class Follower(Copier):
             self._deliver_files if self._job.spool else lambda: None,
             is_terminal=self._options.shows_progress and not (self._job.spool and sys.stdout.isatty()),
             format_drop=format_drop if self._keeps_slot else None,
-            continues=self.result.resumed,
+            continues=self._continues,
+            translate=self._translate,
         )
         return self._display
 
@@ -204,7 +246,7 @@ class Follower(Copier):
         assert self._display is not None
         known = len(self.result.tables)
         rows = self.result.rows
-        position = find_change_position(self._node.open_task().live_task) or self._display.position
+        position = self._find_position() or self._display.position
         statuses = {state.status for state in position.tables.values()}
         is_partial = code == TableError.code and statuses == {"", "stopped"}
         super()._finish_run(task, "" if is_partial else code)
@@ -213,7 +255,7 @@ class Follower(Copier):
             CopiedTable(
                 name=name,
                 destination=describe_sink(fill_stream_name(sink, name)),
-                error=translate_message(state.reason) if state.shown_status == "stopped" else None,
+                error=translate_message(self._translate(state.reason)) if state.shown_status == "stopped" else None,
             )
             for name, state in sorted(position.tables.items())
         ]

@@ -52,13 +52,17 @@ RETRY = {"attempts": 5}
 
 @dataclass(frozen=True, kw_only=True)
 class CopyOptions:
-    """`confirm` asks about losses, if there are any, and raises CopyFailed unless the user agrees."""
+    """`confirm` asks about losses, if there are any, and raises CopyFailed unless the user agrees.
+
+    `streams`: the only tables of a change stream to which `full_refresh` applies.
+    """
 
     confirm: Callable[[Sequence[Loss]], None]
     full_refresh: bool
     reload: bool
     shows_progress: bool
     accept_new: bool = False
+    streams: Sequence[str] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,8 @@
 """The errors of a copy. A node speaks of tasks, roots and secrets; these texts speak of the command's arguments."""
 
 import re
-from collections.abc import Sequence
+import shlex
+from collections.abc import Callable, Sequence
 
 from collect_node.schema.tasks import ProblemItem
 from node.cli.copy.files import shorten_paths
@@ -30,7 +31,7 @@ _REWRITES = [
     (r"submit the task again", "repeat the command"),
     (r"\b(of|on) (the|this) node\b", r"\1 this host"),
 ]  # fmt: skip
-_ARGUMENT_REWRITES = [
+_ARGUMENT_REWRITES: list[tuple[str, str | Callable[[re.Match[str]], str]]] = [
     (r"to the connection \(--tls-ca\)", "as ?sslrootcert=FILE in a database URL, or to a connection as --tls-ca"),
     (r"\(--tls-cert and --tls-key\)", "(?sslcert=FILE&sslkey=FILE in a database URL, or `collect connections add`)"),
     (r"access_key and \S+ in the table s3", "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or ~/.aws/credentials"),
@@ -41,6 +42,7 @@ _ARGUMENT_REWRITES = [
     (r"set expect\.records = (\d+)", r"add --set expect.records=\1"),
     (r'set expect\.dismiss = "([\w-]+)"', r"add --set expect.dismiss=\1"),
     (r"(\b(source|sink)\b.*)set allow_hidden_rows = true", r"\1add --set \2.allow_hidden_rows=true"),
+    (r"set exclude = (\[.*\]) in the source", lambda match: f"add --set {shlex.quote(f'source.exclude={match[1]}')}"),
     (r"set the option min_age = 0", "add --set source.min_age=0"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (
@@ -79,6 +81,11 @@ def translate_message(text: str, *, has_file: bool = False) -> str:
     return sanitize_text(shorten_paths(text))
 
 
+def translate_table_refresh(text: str) -> str:
+    """Rewrite the command that loads one table again. `translate_message` would make it a refresh of all tables."""
+    return re.sub(r"run `collect [^`]*(--full-refresh --stream [^`]*)`", r"repeat the command with \1", text)
+
+
 def format_problems(items: Sequence[ProblemItem], file: str) -> str:
     """Describe the errors of a task, one on each line."""
     lines = []
@@ -86,7 +93,7 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
         key = item.pointer[1:].replace("/", ".")
         label = f"{file}: {key}" if file else _ARGUMENTS.get(item.pointer, f"--set {key}")
         if not file and (match := re.fullmatch(r"/transform/0/(where|compute)/?(.*)", item.pointer)):
-            label = f"--{match[1]} {match[2]}".strip()
+            label = f"--{match[1]} {match[1]}".strip()
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
         parts = [f"{label}{'' if item.value in (None, '***') else f' {shown}'}: {item.message}"]
         if item.allowed not in (None, []):

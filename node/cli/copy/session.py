@@ -66,6 +66,7 @@ def run_copy_command(
     *,
     yes: bool = False,
     full_refresh: bool = False,
+    streams: Sequence[str] = (),
     reload: bool = False,
     accept_new: bool = False,
     output: str = "table",
@@ -73,7 +74,9 @@ def run_copy_command(
     """Copy, print the result, and return the exit code."""
     started = time.monotonic()
     result = CopyResult(state="failed")
-    code = run_copies(arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload)
+    code = run_copies(
+        arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload
+    )
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
         print_result(result, [], "json")
@@ -89,6 +92,7 @@ def run_copies(
     *,
     yes: bool,
     full_refresh: bool,
+    streams: Sequence[str],
     reload: bool,
     accept_new: bool = False,
 ) -> int:
@@ -97,6 +101,7 @@ def run_copies(
     options = CopyOptions(
         confirm=functools.partial(_confirm_replacement, yes=yes),
         full_refresh=full_refresh,
+        streams=streams,
         accept_new=accept_new,
         reload=reload,
         shows_progress=sys.stderr.isatty(),
@@ -210,8 +215,11 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
-    if arguments != CopyArguments(source=name, sink="", settings=arguments.settings, limit=arguments.limit):
-        raise UsageError(f"{name} says what to copy; to change one of its keys, use --set KEY=VALUE")
+    if options_given := arguments.list_task_options():
+        remedy = "to change one of its keys, use --set KEY=VALUE"
+        if arguments.follow:
+            remedy = "a source of changes keeps running with --set source.idle_timeout=never"
+        raise UsageError(f"{name} says what to copy, so leave out {', '.join(options_given)}; {remedy}")
     jobs = []
     for label, table in read_specs(name):
         for setting in arguments.settings:
@@ -230,6 +238,9 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
 
 def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, result: CopyResult) -> None:
     for job in jobs:
+        follows = registry.get_source(job.task.spec.source["plugin"]).captures_changes
+        if options.streams and not follows:
+            raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
         with lock_job(job), start_workers(job, registry):
             result.warnings += job.task.hints
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
@@ -239,7 +250,7 @@ def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, res
                 from node.cli.copy.caller import ReceivingCopier, SendingCopier
 
                 copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
-            elif registry.get_source(job.task.spec.source["plugin"]).captures_changes:
+            elif follows:
                 from node.cli.copy.follower import Follower
 
                 copier = Follower

@@ -50,7 +50,13 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     }
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
-    if reason := explain_incomparable(registry.get_source(job.task.spec.source["plugin"])):
+    source = registry.get_source(plugin := job.task.spec.source["plugin"])
+    if source.captures_changes:  # the comparison would wait for a task that tells how far it has read the log
+        raise UsageError(
+            f"the source {plugin} can be compared only through a task, with `collect diff TASK`; to compare a mirror "
+            "with the tables of its source, leave out --set source.plugin"
+        )
+    if reason := explain_incomparable(source):
         raise UsageError(f"this copy cannot be compared: {reason}")
     if comparison.repair and not comparison.confirmed:
         result = _confirm_and_repair(job, comparison, rate)

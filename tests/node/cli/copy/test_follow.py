@@ -4,6 +4,8 @@ import contextlib
 import json
 import os
 import re
+import shlex
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -16,7 +18,7 @@ from pathlib import Path
 import pyarrow as pa
 import pymongo
 import pytest
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 
 import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
@@ -125,6 +127,42 @@ def test_a_later_call_goes_on_without_a_table_that_has_lost_its_key(postgresql_l
     assert is_equal(shop, mirror)
     for statement in re.findall(r"in the source: (.*);", second.stderr)[-1].split(";"):
         run_psql(shop, statement)
+
+
+def test_a_lake_table_is_refused_stopped_and_loaded_alone(postgresql_logical: str) -> None:
+    def read_ids(table: str) -> list[int]:
+        return sorted(FORMATS["delta"].read(Path.cwd(), f"lake/{table}")["id"].to_pylist())
+
+    tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); CREATE TABLE keyless (id int)"
+    insert = "INSERT INTO a VALUES ({0}); INSERT INTO b VALUES ({0})"
+    shop = create_database(postgresql_logical, f"{tables}; {insert.format(1)}")
+    arguments = [shop, "delta:lake/", "--follow", "--keep-slot", "--set", "source.idle_timeout=0.1"]
+    arguments += shlex.split(run_copy(*arguments).stderr.partition("To follow only the other tables, add")[2])
+    assert "The first load is done" in run_copy(*arguments).stderr
+
+    shutil.rmtree("lake/b")
+    write_deltalake("lake/b", pa.table({"id": pa.array([1], pa.int32())}))
+    run_psql(shop, insert.format(2))
+    stopped = run_copy(*arguments)
+    assert (stopped.returncode, read_ids("a"), read_ids("b")) == (3, [1, 2], [1]), stopped.stderr
+    assert "first load" not in stopped.stderr
+    assert re.search(r"b is stopped: .*repeat the command with --full-refresh --stream b\n", stopped.stderr)
+    assert not re.search(r"--full-refresh(?! --stream)", stopped.stderr), stopped.stderr
+
+    version = DeltaTable("lake/a").version()
+    assert "did you mean" in run_copy(*arguments, "--full-refresh", "--stream", "B").stderr
+    loaded = run_copy(*arguments, "--full-refresh", "--stream", "b", "--yes")
+    assert (loaded.returncode, read_ids("b"), DeltaTable("lake/a").version()) == (0, [1, 2], version), loaded.stderr
+    for statement in re.findall(r"in the source: (.*);", loaded.stderr)[-1].split(";"):
+        run_psql(shop, statement)
+
+
+def test_options_that_cannot_work_are_named() -> None:
+    Path("task.toml").touch()
+    assert "leave out --sink-table, --follow;" in run_copy("task.toml", "--follow", "--sink-table", "t").stderr
+    command = [COMMAND[0], "diff", "postgresql://me@localhost:1/shop", "m.db", "--set=source.plugin=postgresql-changes"]
+    refused = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (refused.returncode, "leave out --set source.plugin" in refused.stderr) == (2, True), refused.stderr
 
 
 def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> None:

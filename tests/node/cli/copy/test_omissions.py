@@ -18,6 +18,8 @@ from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.sqlalchemy.test_sqlalchemy import URL
+from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
 from tests.plugins.tables.targets import TARGETS
 
 SHOP = [
@@ -200,8 +202,11 @@ def test_objects_that_mysql_hides_are_said_to_be_unlisted(system: str, request: 
 def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
     if kind in ("files", "delta"):
         return ("lake/",) if kind == "files" else ("delta:lake/",)
+    if kind == "sqlalchemy":
+        FirebirdDatabase(Path.cwd()).connection.close()
+        return URL, "--sink-table", "raw_{stream}"
     url = TARGETS[kind](request.getfixturevalue).locate_table("").get("url", "copy.db")
-    return f"sqlalchemy+{url}" if kind == "sqlalchemy" else url, "--sink-table", "raw_{stream}"
+    return url, "--sink-table", "raw_{stream}"
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "files", "delta", "mongodb", "clickhouse", "sqlalchemy"])
