@@ -177,7 +177,9 @@ class Copier:
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         reader = self._node.find_task()
-        call = msgspec.structs.replace(call, has_begun=bool(reader and find_change_position(reader.live_task)))
+        continues = not self._job.task.spec.source.get("temporary_slot")  # after a signal, only the sink has a position
+        has_begun = reader is not None and (continues or find_change_position(reader.live_task) is not None)
+        call = msgspec.structs.replace(call, has_begun=has_begun)
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self._node.inspect_task(call)
             if report.state == "done":

@@ -8,6 +8,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from collect_node.plugin import TableError
 from collect_node.plugin.changes import ChangePosition
@@ -175,9 +176,10 @@ class Follower(Copier):
         """With a temporary slot, no call can load a single table."""
         return text if self._has_temporary_slot else translate_table_refresh(text)
 
-    def _find_position(self) -> ChangePosition | None:
-        reader = self._node.find_task()
-        return find_change_position(reader.live_task) if reader else None
+    @property
+    def _loaded_mark(self) -> Path:
+        """The file that exists once the first load is done. After a signal, only the sink has the position."""
+        return self._job.folder / "node/loaded"
 
     async def _prepare_run(self) -> None:
         spec = self._job.task.spec
@@ -194,9 +196,8 @@ class Follower(Copier):
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
-        if position := self._find_position():
-            self._continues = not any(state.load and not state.reason for state in position.tables.values())
         await super()._prepare_run()
+        self._continues = self._loaded_mark.exists()
         for warning in self.result.warnings:
             print(f"warning: {translate_message(warning)}", file=sys.stderr)
 
@@ -204,18 +205,20 @@ class Follower(Copier):
         if self._options.streams:
             await self._refresh_tables([*self._options.streams])
         else:
-            self._continues = False
             await super()._start_over()
+            self._loaded_mark.unlink(missing_ok=True)
 
     async def _refresh_tables(self, names: list[str]) -> None:
         """Load some tables again, and continue the others."""
-        position = self._find_position()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
-        if position is None or not all(map(self._is_own, written)):
+        if self._node.find_task() is None or not all(map(self._is_own, written)):
             raise UsageError("there is no earlier call of this command to continue; leave out --stream")
+        tables = {stream.name for stream in self._streams}
+        if "" in tables:
+            raise UsageError("this copy has a single destination, which --full-refresh loads again; leave out --stream")
         for name in names:
-            if name not in position.tables:
-                near = find_nearest_name(name, position.tables)
+            if name not in tables:
+                near = find_nearest_name(name, tables)
                 raise UsageError(f"--stream: the copy has no table {name!r}" + f"; did you mean {near}?" * bool(near))
         self._confirm_losses(replaces=True, only=names)
         await self._start_run(refreshed=names)
@@ -224,6 +227,7 @@ class Follower(Copier):
         """Compare the definitions after the first load, because the node has stopped when a signal ends the copy."""
         if self._display and self._display.loaded is not None and not self._has_compared:
             self._has_compared = True
+            self._loaded_mark.touch()
             await self._note_differences(task)
             for line in describe_differences(self.result):
                 self._display.print_event(sanitize_text(line))
@@ -246,7 +250,9 @@ class Follower(Copier):
         assert self._display is not None
         known = len(self.result.tables)
         rows = self.result.rows
-        position = self._find_position() or self._display.position
+        if self._display.loaded is not None:
+            self._loaded_mark.touch()
+        position = find_change_position(self._node.open_task().live_task) or self._display.position
         statuses = {state.status for state in position.tables.values()}
         is_partial = code == TableError.code and statuses == {"", "stopped"}
         super()._finish_run(task, "" if is_partial else code)

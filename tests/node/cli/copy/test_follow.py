@@ -245,6 +245,13 @@ def test_mariadb_is_followed_and_continues_after_sigterm(mariadb: str) -> None:
     with follow_source(shop.url, "m.db"):
         wait_for(lambda: read_ids("a") == [4])
     assert "Continuing" in LOG.read_text()
+    shop.run("INSERT INTO a VALUES (5)", "CREATE TABLE merged (n int) ENGINE = MRG_MyISAM")
+    with contextlib.closing(sqlite3.connect("m.db")) as db:
+        db.executescript("UPDATE a SET n = 9; UPDATE b SET n = 9")
+    with follow_source(shop.url, "m.db", "--full-refresh", "--stream", "b", code=3):
+        wait_for(lambda: (read_ids("a"), read_ids("b")) == ([5, 9], [3]))
+    assert "merged is stopped" in LOG.read_text()
+    shop.run("DROP TABLE merged")
     assert "slot" not in LOG.read_text()
     with follow_source(shop.url, "lake/", "--table", "a", "--format", "csv"):
         shop.run("DELETE FROM a")
