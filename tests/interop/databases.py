@@ -13,19 +13,21 @@ from tests.interop import oracle
 from tests.interop.downloads import install_application, run_program, unpack_debian_package
 from tests.servers import POSTGRESQL, find_program
 
-WORDPRESS_INSTALL = """<?php
+WORDPRESS_START = """<?php
 define('ABSPATH', $argv[1] . '/');
 define('DB_HOST', $argv[2]);
 define('DB_NAME', $argv[3]);
 define('DB_USER', 'root');
 define('DB_PASSWORD', '');
 define('DB_CHARSET', 'utf8mb4');
-define('WP_INSTALLING', true);
+define('WP_INSTALLING', (bool) $argv[4]);
 define('WP_HTTP_BLOCK_EXTERNAL', true);
 define('WP_SITEURL', 'http://localhost');
 $table_prefix = 'wp_';
 function wp_mail() {}
 require ABSPATH . 'wp-settings.php';
+"""
+WORDPRESS_INSTALL = """
 require ABSPATH . 'wp-admin/includes/upgrade.php';
 wp_install('Harbour', 'admin', 'admin@example.org', true, '', 'password');
 wp_insert_post(['post_title' => 'Zürich 😀', 'post_content' => "a\\tb\\n'c'", 'post_status' => 'draft']);
@@ -128,14 +130,20 @@ def create_wagtail(workshop: Workshop, kind: str) -> str:
     return url
 
 
-def create_wordpress(workshop: Workshop) -> str:
+def run_wordpress(workshop: Workshop, address: str, code: str) -> str:
+    """Run PHP code in WordPress, and return its output."""
     php = find_program("php")
     folder = unpack_debian_package("wordpress") / "share/wordpress"
-    url = URL(workshop.create_database("mysql"))
-    script = workshop.folder / "install.php"
-    script.write_text(WORDPRESS_INSTALL)
-    run_program(php, script, folder, f"{url.host}:{url.port}", url.name)
-    return str(url)
+    url = URL(address)
+    script = workshop.folder / "script.php"
+    script.write_text(WORDPRESS_START + code)
+    return run_program(php, script, folder, f"{url.host}:{url.port}", url.name, str(int(code == WORDPRESS_INSTALL)))
+
+
+def create_wordpress(workshop: Workshop) -> str:
+    url = workshop.create_database("mysql")
+    run_wordpress(workshop, url, WORDPRESS_INSTALL)
+    return url
 
 
 def create_cacti(workshop: Workshop) -> str:
