@@ -22,6 +22,9 @@ _CLOCKS = {
     **dict.fromkeys(("CURRENT_TIME", "CURTIME", "UTC_TIME"), "time"),
 }
 _CLOCK_FORMATS = {"datetime": "YYYY-MM-DD HH24:MI:SS", "date": "YYYY-MM-DD", "time": "HH24:MI:SS"}
+_TIME_FIELDS = {
+    "%Y": "YYYY", "%m": "MM", "%d": "DD", "%H": "HH24", "%M": "MI", "%S": "SS", "%f": "SS.MS", "T": '"T"', "Z": '"Z"',
+}  # fmt: skip
 _EPOCH = "floor(extract(epoch FROM CURRENT_TIMESTAMP))::bigint"
 _TEXT_FUNCTIONS = {
     "LOWER": "lower", "LCASE": "lower", "UPPER": "upper", "UCASE": "upper", "TRIM": "btrim", "LTRIM": "ltrim",
@@ -228,7 +231,7 @@ class ExpressionTranslator:
         if name == "NEXTVAL" and len(arguments) == 1 and arguments[0][-1].value in self._sequences:
             return Term(f"nextval({quote_text(self._sequences[arguments[0][-1].value])})", "integer")
         terms = [*map(self.translate, arguments)]
-        literals = [term.literal for term in terms]
+        literals = ["now" if term.is_clock and term.kind == "datetime" else term.literal for term in terms]
         term = self._call_constant(name, literals) if None not in literals else None
         if term is None and terms:
             term = self._call_text_function(name, terms) or self._call_other_function(name, terms)
@@ -255,6 +258,9 @@ class ExpressionTranslator:
         match name, literals:
             case ("UNIX_TIMESTAMP" | "UNIXEPOCH", [] | ["now"]) | ("STRFTIME", ["%s"] | ["%s", "now"]):
                 return Term(_EPOCH, "integer")
+            case "STRFTIME", [str(layout)] | [str(layout), "now"] if re.fullmatch(r"(%[YmdHMSf]|[-:. TZ])+", layout):
+                pattern = re.sub("%.|[TZ]", lambda part: _TIME_FIELDS[part[0]], layout)
+                return Term(f"to_char(CURRENT_TIMESTAMP AT TIME ZONE 'UTC', '{pattern}')", "text", is_clock=True)
             case "UUID", []:
                 return Term("gen_random_uuid()", "uuid")
             case "JSON_ARRAY" | "JSON_OBJECT", []:
@@ -266,6 +272,8 @@ class ExpressionTranslator:
         text, *others = terms
         fold = self._inherit_fold(terms)
         is_counted = all((term.literal or "").isdigit() and term.literal != "0" for term in others)
+        if text.kind == "integer" and name.endswith("LENGTH"):
+            text = convert_term(text, "text")
         match name, text.kind, len(others):
             case _, "text", 0 if name in _TEXT_FUNCTIONS:
                 collate = "" if self._is_mysql else ' COLLATE "C"'  # SQLite changes only the case of ASCII letters
@@ -337,6 +345,8 @@ def convert_term(term: Term, kind: str) -> Term:
         return term
     if term.literal is not None:
         return _convert_literal(term, term.literal, kind)
+    if term.is_clock and term.kind == "text" and kind in _MOMENTS:
+        term = term._replace(sql=f"{term.sql}::timestamp", kind="datetime")
     if term.is_clock and kind == "text":
         return Term(f"to_char({term.sql}, '{_CLOCK_FORMATS[term.kind]}')", kind)
     if term.is_clock and kind == "timestamp" and "'UTC'" in term.sql:

@@ -130,7 +130,7 @@ class _Planner:
                 self.plan.findings.append(Finding("loss", "foreign-key", subject, message, remedy, statement))
             else:
                 self._add_statement("cutover", "foreign-key", subject, statement)
-        body = ",\n  ".join(item for item in table.items if item not in late)
+        body = ",\n  ".join(_remove_inherited_collation(item, table) for item in table.items if item not in late)
         self._add_statement("tables", "table", name, f"{table.head}(\n  {body}\n){self._choose_options(name, table)}")
         if not self._is_same_version:
             await self._try_columns(name, body)
@@ -209,6 +209,17 @@ class _Planner:
         ):
             return f"it names the database {self._database}", "create it yourself with the name of the new database"
         return None
+
+
+def _remove_inherited_collation(item: str, table: ParsedTable) -> str:
+    """MySQL shows the table's collation with each column, and would take that for the column's own."""
+    tokens = split_tokens(item, is_mysql=True)[:5]
+    for before, word, name in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if word.keyword == "COLLATE" and f" COLLATE={name.value} " in f"{table.options} ":
+            return item[: before.end] + item[name.end :]
+        if word.keyword == "CHARACTER":
+            break
+    return item
 
 
 def _list_names(sql: str) -> list[str]:

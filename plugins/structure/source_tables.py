@@ -16,7 +16,7 @@ from plugins.mysql.dialect import Mysql
 from plugins.postgresql import types as postgresql_types
 from plugins.sql.database import TIME_KINDS, Column, Database, TableSchema
 from plugins.sql.reading.probing import probe_fields
-from plugins.sql.reading.relation import build_relation
+from plugins.sql.reading.relation import build_relation, has_null_key
 from plugins.sqlite.virtual_tables import parse_virtual_table
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedTable, parse_index, parse_table
@@ -39,6 +39,17 @@ class SourceColumn:
     @property
     def name(self) -> str:
         return self.described.name
+
+    @property
+    def declaration(self) -> str:
+        """Its type in PostgreSQL."""
+        return self.target.native[1] if self.target.native else ""
+
+    @property
+    def is_retyped(self) -> bool:
+        """Whether its type is of another kind than its declaration suggests."""
+        declared = postgresql_types.choose_column(self.described.field)
+        return declared.type.kind not in ("null", self.target.type.kind) and self.described.value_type.kind != "uint64"
 
     @property
     def has_zero_default(self) -> bool:
@@ -86,7 +97,7 @@ class SourceTables:
         if parent is None or key.parent in self._inventory.left_out:
             return None
         columns = _resolve_columns(table, key.columns)
-        referenced = _resolve_columns(parent, key.referenced or parent.key)
+        referenced = _resolve_columns(parent, key.referenced or self._inventory.tables[parent.name].primary_key)
         is_whole = len(columns) == len(referenced) == len(key.columns)
         return Reference(table.name, (*columns,), parent.name, (*referenced,)) if is_whole else None
 
@@ -116,6 +127,10 @@ class SourceTables:
         probed = {field.name: field for field in (await probe_fields(source, relation, is_final=False)).fields}
         definitions = {column.name: column for column in parsed.columns}
         table = SourceTable(name, parsed, {}, described.primary_key)
+        if await has_null_key(source, relation.source, described.columns, table.key):
+            table.key = ()
+            message = "its primary key has NULL in some rows, so it becomes a unique index"
+            self.findings.append(Finding("note", "primary-key", name, message))
         for own in described.columns.values():
             field = probed.get(own.name, own.field)
             if own.value_type.kind == "decimal" and field.type.kind in ("int64", "float64"):
@@ -129,10 +144,6 @@ class SourceTables:
             is_number = definition.is_counter or (default.lstrip("-").isdigit() and default not in ("0", "1"))
             if field.type.kind == "boolean" and is_number:
                 column.change_type(Type("int16"))
-            declared = postgresql_types.choose_column(own.field).native
-            if declared and column.target.native and column.target.native != declared:
-                message = f"it is declared as {own.declaration}, but its values need {column.target.native[1]}"
-                self.findings.append(Finding("note", "type", f"{name}.{own.name}", message))
         return table
 
     def _list_linked_columns(self) -> Iterator[tuple[SourceColumn, SourceColumn]]:
@@ -150,9 +161,11 @@ class SourceTables:
                     if (highest or 0) < 2**63 - 1:
                         column.change_type(_BIGINT)
         links = [*self._list_linked_columns()]
-        while changes := [(child, parent) for child, parent in links if _takes_parent_type(child, parent)]:
-            for child, parent in changes:
-                child.change_type(parent.target.type)
+        while link := next((link for link in links if _choose_common_type(*link)), None):
+            common = _choose_common_type(*link)
+            assert common is not None
+            for column in link:
+                column.change_type(common)
         for table in self.tables.values():
             for column in table.columns.values():
                 if column.target.type == types.NULL:
@@ -199,9 +212,17 @@ def _resolve_columns(table: SourceTable, names: Iterable[str]) -> list[str]:
     return [table.columns[name.lower()].name for name in names if name.lower() in table.columns]
 
 
-def _takes_parent_type(child: SourceColumn, parent: SourceColumn) -> bool:
+def _choose_common_type(child: SourceColumn, parent: SourceColumn) -> Type | None:
+    """Return the type that both ends of a foreign key need; None if theirs will do, or if none would."""
     own = child.target.type
     other = parent.target.type
-    is_unsigned = own.kind == "decimal" and child.described.value_type.kind == "uint64" and other == _BIGINT
-    is_flag = own.kind == "boolean" and other.kind in types.INTEGER_RANGES
-    return is_unsigned or is_flag or own == types.NULL != other
+    kinds = {own.kind, other.kind}
+    if len(kinds) == 1:
+        return None
+    if types.NULL in (own, other):
+        return own if other == types.NULL else other
+    is_unsigned = child.described.value_type.kind == "uint64" and own.kind == "decimal" and other == _BIGINT
+    if is_unsigned or (own.kind == "boolean" and other.kind in types.INTEGER_RANGES):
+        return other
+    is_counted = child.parsed.is_counter or parent.parsed.is_counter
+    return types.TEXT if child.described.inferred and kinds == {"text", "int64"} and not is_counted else None

@@ -6,7 +6,7 @@ What has no certain translation becomes a finding. Views, routines and triggers 
 import contextlib
 import itertools
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
@@ -25,7 +25,7 @@ from plugins.structure.tokens import NotUnderstood, Token, split_tokens
 
 MAX_INDEXED_CHARACTERS = 670
 """An entry of a B-tree holds about 2,700 bytes, and a character may take four."""
-MAX_NAMES = 5
+MAX_NAMES = 8
 """Examples in a note."""
 _IN_CATALOG = ("table", "constraint", "foreign-key", "index", "trigger")
 _SQLITE_FOLDS = {"": "", "BINARY": "", "NOCASE": 'lower({} COLLATE "C")', "RTRIM": "rtrim({})"}
@@ -53,7 +53,7 @@ async def plan_translation(source: Database, sink: Database, inventory: Inventor
     created = {statement.subject for statement in plan.statements if statement.kind == "sequence"}
     plan.sequences = [pair for subject, pair in writer.sequences.items() if subject in created]
     plan.tables = [inventory.pair_table(name, writer.qualify(name)) for name in tables.tables]
-    plan.findings += [*tables.findings, *writer.list_notes(tables.tables.values())]
+    plan.findings += [*tables.findings, *writer.list_notes(tables)]
     for program in await read_programs(source, inventory):
         message = f"{program.kind}s are not translated"
         plan.findings.append(Finding("loss", program.kind, program.name, message, _REWRITE, program.sql))
@@ -76,6 +76,8 @@ class _SchemaWriter:
         """By the subject of the statement that creates each."""
         self.free_sequences = dict[str, str]()
         self.renamed = list[str]()
+        self.folded = list[str]()
+        """The columns of unique keys that ignore case."""
 
     def qualify(self, name: str) -> str:
         return self.sink.qualify_table(self.schema, name)
@@ -106,15 +108,20 @@ class _SchemaWriter:
             sql = f"CREATE SEQUENCE {self.quote(name)} {options}"
             self.plan.statements.append(DdlStatement("tables", "sequence", name, sql))
 
-    def list_notes(self, tables: Collection[SourceTable]) -> Iterator[Finding]:
-        message = "the structure is translated, but the application's own SQL and the types it expects may need changes"
+    def list_notes(self, tables: SourceTables) -> Iterator[Finding]:
+        message = "the application's own SQL, and the types that it expects, may need changes"
         remedy = "if the application supports PostgreSQL, let it create its tables in the sink first"
         yield Finding("note", "translated", "", message, remedy)
-        columns = [(f"{table.name}.{column.name}", column) for table in tables for column in table.columns.values()]
-        names = [*(table.name for table in tables), *(column.name for _, column in columns)]
+        columns = {
+            f"{name}.{each.name}": each for name, table in tables.tables.items() for each in table.columns.values()
+        }
+        names = [*tables.tables, *(column.name for column in columns.values())]
+        if folded := ", ".join(dict.fromkeys(self.folded)):
+            message = f"these columns stay unique whatever their case, by an index on lower(): {folded}"
+            yield Finding("note", "unique-case", "", message)
         listed = {
             "collation": (
-                [name for name, column in columns if _choose_fold(column, is_mysql=self.is_mysql)],
+                [name for name, column in columns.items() if _choose_fold(column, is_mysql=self.is_mysql)],
                 "text in {} ignored case, but PostgreSQL compares it exactly",
                 "use lower() or ILIKE in the application's queries",
             ),
@@ -122,6 +129,16 @@ class _SchemaWriter:
                 [name for name in dict.fromkeys(names) if name != name.lower()],
                 "names keep their capital letters: {}",
                 "put them in double quotes in the application's queries",
+            ),
+            "types": (
+                [f"{name} as {column.declaration}" for name, column in columns.items() if column.is_retyped],
+                "the declared types do not fit the values or the keys, so the sink has {}",
+                "",
+            ),
+            "on-update": (
+                [name for name, column in columns.items() if column.parsed.on_update],
+                "a trigger does the work of ON UPDATE for {}",
+                "",
             ),
             "index-names": (self.renamed, "indexes whose names were taken have new ones: {}", ""),
         }
@@ -247,8 +264,7 @@ class _TableWriter:
                 for error in (await rehearse_plan(sink, trial)).values():
                     del self._generated[column.name]
                     raise NotUnderstood(f"what PostgreSQL refuses ({explain_refusal(error)})")
-                assert column.target.native is not None
-                terms[key] = terms[key]._replace(sql=f"({term.sql})::{column.target.native[1]}")
+                terms[key] = terms[key]._replace(sql=f"({term.sql})::{column.declaration}")
 
     def _add_column_rules(self, column: SourceColumn) -> None:
         quoted = quote_name(column.name)
@@ -321,15 +337,13 @@ class _TableWriter:
                 )
                 return
             exact = _format_parts(index.parts, [term.sql for term in terms])
-            if index.kind != "primary" or any(part.prefix for part in index.parts):
+            if index.kind != "primary" or not self._table.key or any(part.prefix for part in index.parts):
                 self._create_index(index, label, exact + where)
             if is_unique and any(term.fold for term in terms):
                 folded = _format_parts(index.parts, [(term.fold or "{}").format(term.sql) for term in terms])
                 self._create_index(ParsedIndex("", "unique", (), ""), f"{label}_folded", folded + where)
-                columns = ", ".join(word for word, term in zip(words, terms, strict=True) if term.fold)
-                message = f"{columns} stays unique whatever its case, but queries now compare it exactly"
-                message += ", and accents count" * self._writer.is_mysql
-                self._add_finding(Finding("note", "unique-case", f"{self._table.name}.{label}", message))
+                columns = (word for word, term in zip(words, terms, strict=True) if term.fold)
+                self._writer.folded += [f"{self._table.name}.{column}" for column in columns]
 
     def _translate_part(self, part: IndexPart, *, is_unique: bool) -> Term:
         column = self._table.columns.get(part.tokens[0].value.lower()) if len(part.tokens) == 1 else None

@@ -159,7 +159,7 @@ def test_wordpress_moves_to_another_mysql(workshop: Workshop, tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("name", "losses"),
     [
-        ("cacti", ["zero-date:*"]),
+        ("cacti", ["zero-date:*", "function:NOAUTOCREATENEEDED"]),
         ("wordpress", ["zero-date:*"]),
         ("wagtail_on_my", ["index:wagtailsearch_indexentry.fulltext_*"]),
         ("wagtail_on_file", ["virtual-table:*", "trigger:wagtailsearch_*"]),

@@ -15,7 +15,8 @@ APPLICATION = r"""
 CREATE TABLE shops (
   id bigint unsigned AUTO_INCREMENT PRIMARY KEY, name varchar(20) DEFAULT 'a,\n(b' COMMENT 'KEY `x`', about text,
   magic varbinary(4) DEFAULT 0xff00fe, opened datetime NOT NULL DEFAULT '0000-00-00 00:00:00',
-  UNIQUE (name), KEY by_about (about(9)), KEY by_day (opened DESC), FULLTEXT KEY words (about)) CHARSET utf8mb4;
+  UNIQUE (name), KEY by_about (about(9)), KEY by_day (opened DESC), FULLTEXT KEY words (about)
+) COLLATE utf8mb4_unicode_ci;
 CREATE TABLE sales (
   day date, id int AUTO_INCREMENT, shop bigint unsigned, total int CHECK (total > 0), PRIMARY KEY (day, id), KEY (id),
   CONSTRAINT sold FOREIGN KEY (shop) REFERENCES shops (id) ON DELETE CASCADE);

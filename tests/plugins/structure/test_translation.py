@@ -68,6 +68,8 @@ CREATE TABLE items (
   gone TEXT, half INT AS (place / 2), PRIMARY KEY (ID) CONSTRAINT short CHECK (length(gone) < 4));
 CREATE UNIQUE INDEX one_place ON items (list, place DESC) WHERE gone IS NULL;
 CREATE UNIQUE INDEX one_word ON items (lower(gone));
+CREATE TABLE units (code TEXT PRIMARY KEY, added DATETIME DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')));
+CREATE TABLE sizes (unit INTEGER REFERENCES units, added TEXT DEFAULT (strftime('%Y-%m-%d %H:%M', CURRENT_TIMESTAMP)));
 INSERT INTO lists (id, price) VALUES (40, 1);
 DELETE FROM lists"""
 SQLITE_STEPS = [
@@ -81,6 +83,9 @@ SQLITE_STEPS = [
     ], 10)),
     "DELETE FROM lists WHERE id = 1",
     "SELECT * FROM items ORDER BY id",
+    "INSERT INTO units (code) VALUES ('7')",
+    *(f"INSERT INTO sizes (unit) VALUES ({unit})" for unit in (7, 8)),
+    "SELECT units.added > '2024-01-01', length(sizes.added) FROM units, sizes",
 ]  # fmt: skip
 
 
@@ -157,7 +162,7 @@ async def test_sqlite_tables_behave_as_before(tmp_path: Path, postgresql: str) -
     assert (await move.make_plan()).list_open_findings([]) == []
     await move.build()
     assert await move.check() == []
-    assert (await compare_behaviour(move, SQLITE_STEPS)).count("refused") == 8
+    assert (await compare_behaviour(move, SQLITE_STEPS)).count("refused") == 9
 
 
 CONDITIONS = [
@@ -260,7 +265,8 @@ async def test_one_plan_names_all_that_sqlite_loses(tmp_path: Path, postgresql: 
         INSERT INTO tags (name, slug, parent) VALUES (NULL, 'a' || char(0), 'gone')""",
     )
     await move.make_plan()
-    assert move.list_names("obstacle") == ["nul:tags.slug", "null:tags.name"]
+    assert move.list_names("obstacle") == ["nul:tags.slug"]
+    assert "primary-key:tags" in move.list_names("note")
     assert move.list_names("loss") == [
         "clause:tags.1",
         "constraint:tags.tags_slug_check",
