@@ -29,7 +29,8 @@ _POSTGRESQL = """
 WITH listed AS (
   SELECT t.oid, nspname, relname, relkind, relispopulated, relrowsecurity
   FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = relnamespace
-  WHERE relkind IN ('r', 'p', 'v', 'm') AND nspname !~ '^(pg_|information_schema$|_collect)' AND relname !~ '^_collect'
+  WHERE relkind IN ('r', 'p', 'v', 'm') AND nspname !~ '^(pg_|information_schema$|_collect$)'
+    AND relname !~ '^_collect_'
     AND t.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')),
 parts(relation, kind, name, definition, is_in_force) AS (
   SELECT oid, CASE relkind WHEN 'v' THEN 'view' WHEN 'm' THEN 'materialized-view' ELSE 'table' END, '', '',

@@ -198,7 +198,7 @@ class ExpressionTranslator:
             term = _read_literal(reader.take())
             if word.startswith("_UTF8") or word == "_BINARY" or (term.literal or "").isascii():
                 return convert_term(term, "binary" if word == "_BINARY" else "text")
-        if token.kind == "word" and (reader.peek().kind == "group" or word in _CLOCKS):
+        if token.kind == "word" and (reader.peek().kind == "group" or (word in _CLOCKS and "_" in word)):
             return self._call_function(word, split_commas(reader.take_group()) if reader.peek().kind == "group" else [])
         if token.kind in ("word", "name") and reader.accept("."):  # the name of the table
             return self._read_operand(reader)
@@ -369,8 +369,8 @@ def _convert_literal(term: Term, literal: str, kind: str) -> Term:
         return convert_term(Term(quote_text(literal), "text", literal), kind)
     if kind == "binary":
         return _read_literal(Token("hex", literal.encode().hex(), 0, 0))
-    if kind == "boolean" and literal in ("0", "1"):
-        return Term("true" if literal == "1" else "false", kind, literal)
+    if kind == "boolean" and literal.lower() in ("0", "1", "f", "t", "false", "true"):
+        return Term("true" if literal[0] in "1tT" else "false", kind, literal)
     if kind in _NUMBERS and re.fullmatch(r"-?\d+(\.\d+)?(e[+-]?\d+)?", literal):
         return Term(f"({literal})" if literal[0] == "-" else literal, kind, literal)
     is_time = kind in (*_MOMENTS, "time", "interval") and re.fullmatch(r"-?\d+[-:][\d:. T-]+", literal)

@@ -9,7 +9,8 @@ from plugins.mysql.statements import parse_cascades
 from plugins.option_decoding import find_nearest_name
 from plugins.postgresql.catalog import read_tables
 from plugins.postgresql.dialect import Postgresql
-from plugins.sql.database import Database, TableSchema
+from plugins.sql.database import STATE_MARKER, STATE_SCHEMA, Database, TableSchema
+from plugins.structure.parsing import parse_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
 from plugins.table_names import ALL_SCHEMAS, matches_name
 
@@ -48,7 +49,7 @@ def quote_table(db: Database, name: str) -> str:
 
 def is_own_table(name: str) -> bool:
     """Check whether a table holds the state of a copy or of a migration."""
-    return name.startswith("_collect")
+    return name.startswith(("_collect_", f"{STATE_SCHEMA}."))
 
 
 async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
@@ -63,8 +64,13 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
         unreadable = await source.list_unreadable_tables(None)
     inventory = Inventory(listed)
     names = [name for name in (*listed, *unreadable) if not is_own_table(name)]
+    reserved = await _list_reserved_tables(source)
+    for name in reserved:
+        if not any(matches_name(pattern, name) for pattern in exclude):
+            message = "the table is not migrated, because names that begin with _collect_ are reserved"
+            inventory.findings.append(Finding("loss", "table", name, message, "rename it in the source"))
     for pattern in exclude:
-        if not any(matches_name(pattern, name) for name in names):
+        if not any(matches_name(pattern, name) for name in (*names, *reserved)):
             near = find_nearest_name(pattern, names)
             hint = f"did you mean {near}?" if near else "check the name"
             raise Permanent(f"{source.label}: has no table {pattern!r} to leave out; {hint}", code="source-missing")
@@ -82,6 +88,19 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
     else:
         await _inspect_each_table(source, selected, inventory)
     return inventory
+
+
+async def _list_reserved_tables(source: Database) -> list[str]:
+    """List the user's tables that are named like ours. If a copy keeps its state among them, all count as ours."""
+    if isinstance(source, Postgresql):
+        tables = f"SELECT schemaname::text, tablename::text FROM pg_tables WHERE schemaname <> '{STATE_SCHEMA}'"  # noqa: S608
+        rows = await source.fetch_rows(f"{tables} AND schemaname !~ '^pg_'")
+        names = [source.qualify_table(*row) for row in rows if is_own_table(row[1])]
+    else:
+        is_mysql = isinstance(source, Mysql)
+        rows = await source.fetch_rows("SHOW TABLES" if is_mysql else "SELECT name FROM sqlite_master WHERE rootpage")
+        names = [name for (name,) in rows if is_own_table(name)]
+    return [] if any(name.endswith(STATE_MARKER) for name in names) else names
 
 
 def _report_unreadable(table: str, reason: str, remedy: str) -> Finding:
@@ -119,6 +138,10 @@ async def _inspect_each_table(source: Database, names: Sequence[str], inventory:
         definition = inventory.definitions.get(name, "")
         if cascade := next(parse_cascades(definition, ""), None):
             inventory.log_gaps[name] = f"its foreign key to {cascade.parent[1]} cascades, and MySQL does not log that"
+        if _counts_per_group(definition):
+            message = "its AUTO_INCREMENT counts for each group of the primary key, which only MyISAM can do"
+            remedy = "add an index that begins with that column, which makes the source use one counter too"
+            inventory.findings.append(Finding("obstacle", "counter", name, message, remedy))
         if table.has_hidden_columns:
             message = "the values of its invisible columns are not copied"
             remedy = "make the columns visible in the source"
@@ -127,3 +150,11 @@ async def _inspect_each_table(source: Database, names: Sequence[str], inventory:
             message = "only the current rows of this system-versioned table are copied, not its history"
             remedy = "save the history with `mariadb-dump --dump-history`"
             inventory.findings.append(Finding("loss", "history", name, message, remedy))
+
+
+def _counts_per_group(definition: str) -> bool:
+    if "AUTO_INCREMENT" not in definition or "\n) ENGINE=InnoDB" in definition:
+        return False
+    table = parse_table(definition, is_mysql=True)
+    leading = {index.parts[0].tokens[0].value for index in table.indexes}
+    return any(column.is_counter and column.name not in leading for column in table.columns)

@@ -20,7 +20,7 @@ _FOLDERS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin", "opt/homebrew/opt/*/b
 _OPTIONS = (
     *("--no-owner", "--no-privileges", "--no-tablespaces", "--no-publications", "--no-subscriptions", "--no-blobs"),
     *("--no-password", "--encoding=UTF8", "--lock-wait-timeout=60s"),
-    *("--exclude-schema=_collect*", "--exclude-table=*._collect*"),
+    *("--exclude-schema=_collect", "--exclude-table=*._collect_*"),
 )
 _SSL_MODES = {"off": "disable", "auto": "prefer", "on": "require", "verify": "verify-full"}
 _HEADER = re.compile(r"^--\n-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: .*\n--\n", re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The route for a sink that has the application's tables. They stay as they are, so the plan has no statements."""
+"""The route for a sink that has the application's tables. They stay as they are, so the plan creates nothing."""
 
 import contextlib
 from collections import defaultdict
@@ -14,7 +14,7 @@ from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, choose_schema, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, SequencePair, StructurePlan, TablePair
 from plugins.structure.row_checks import Reference, check_values, find_orphans
-from plugins.structure.same_postgresql import SEQUENCES, report_unreadable_sequence
+from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
 
 
@@ -49,6 +49,7 @@ async def plan_prepared(
             plan.findings.append(Finding("note", "sink-table", name, message))
     if isinstance(sink, Postgresql):
         await _check_foreign_keys(source, sink, inventory, plan)
+        await _refresh_views(sink, plan)
         for (name,) in await sink.fetch_rows(_FOREIGN_OWNED, [quote_table(sink, name) for name in sorted(loaded)]):
             message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
             remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"
@@ -87,6 +88,17 @@ async def _pair_table(
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
     targets = [(own[column], partner.columns[other].field) for column, other in pair.columns.items()]
     plan.findings += await check_values(source, sink, name, targets)
+
+
+async def _refresh_views(sink: Database, plan: StructurePlan) -> None:
+    """Materialized views would go on showing the rows that the load replaces."""
+    for schema, name, is_owned in await sink.fetch_rows(_FILLED_VIEWS):
+        view = sink.qualify_table(schema, name)
+        if is_owned:
+            plan.statements.append(build_refresh(sink, view))
+        else:
+            message = "the sink's user does not own it, and so cannot refresh it"
+            plan.findings.append(Finding("loss", "materialized-view", view, message, "refresh it afterwards"))
 
 
 async def _check_foreign_keys(source: Database, sink: Database, inventory: Inventory, plan: StructurePlan) -> None:
@@ -184,6 +196,16 @@ _FOREIGN_OWNED = f"""
 SELECT oid::regclass::text FROM pg_class
 WHERE oid = ANY({PLACEHOLDER}::text[]::regclass[]) AND NOT pg_has_role(relowner, 'USAGE')
   AND relhastriggers"""  # noqa: S608 -- a constant
+_FILLED_VIEWS = """
+WITH RECURSIVE levels(id, depth) AS (
+  SELECT oid, 0 FROM pg_class WHERE relkind = 'm'
+  UNION SELECT ev_class, depth + 1 FROM levels
+  JOIN pg_depend ON refclassid = 'pg_class'::regclass AND refobjid = id AND classid = 'pg_rewrite'::regclass
+  JOIN pg_rewrite ON oid = objid AND ev_class <> id AND depth < 100)
+SELECT nspname::text, relname::text, pg_has_role(relowner, 'USAGE')
+FROM levels JOIN pg_class AS v ON v.oid = id JOIN pg_namespace AS n ON n.oid = relnamespace
+WHERE relkind = 'm' AND relispopulated GROUP BY 1, 2, 3 ORDER BY max(depth), 1, 2"""
+"""Each follows those that it reads."""
 _KEY_COLUMNS = """ARRAY(
   SELECT attname::text FROM unnest({1}) WITH ORDINALITY AS part(number, place)
   JOIN pg_attribute ON attrelid = {0} AND attnum = number ORDER BY place)"""

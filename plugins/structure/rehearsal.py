@@ -31,7 +31,7 @@ async def rehearse_plan(sink: Database, plan: StructurePlan) -> dict[DdlStatemen
         statement
         for phase in PHASES
         for statement in plan.statements
-        if statement.phase == phase != "validation" and not statement.sql.startswith("REFRESH")
+        if statement.phase == phase != "validation" and (statement.kind, phase) != ("materialized-view", "finish")
     ]
     refused = dict[DdlStatement, Permanent]()
     try:

@@ -88,6 +88,14 @@ def _list_postgresql_tests(source: Database, column: Column, target: Field) -> I
         escape = "concat(char(92), 'u0000')" if is_mysql else "char(92) || 'u0000'"
         condition = f"instr(replace({text}, char(92, 92), ''), {escape})"
         yield _Test(column.name, condition, "obstacle", "nul", "\\u0000 in JSON, which PostgreSQL's jsonb cannot hold")
+    if column.inferred and kind != "binary":
+        problem = "a BLOB, which would arrive as text in Base64"
+        remedy = "give all values of the column one class with CAST(... AS BLOB) or CAST(... AS TEXT) in the source"
+        yield _Test(column.name, f"typeof({name}) = 'blob'", "loss", "blobs", problem, remedy)
+    if column.inferred and kind == "binary":
+        condition = f"typeof({name}) NOT IN ('blob', 'null')"
+        remedy = "convert the values with CAST(... AS BLOB) in the source"
+        yield _Test(column.name, condition, "obstacle", "blobs", "no BLOB, but the sink's column holds bytes", remedy)
     if is_mysql and kind in TIME_KINDS and column.value_type.kind in TIME_KINDS:
         condition = f"month({name}) = 0 OR dayofmonth({name}) = 0"
         problem = "a zero date, which PostgreSQL cannot hold"

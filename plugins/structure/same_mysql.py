@@ -5,6 +5,8 @@ import itertools
 import re
 from collections.abc import Collection, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from collect_node.plugin import Permanent
 from plugins.mysql.definitions import read_privileges
 from plugins.mysql.dialect import SNAPSHOT_ENGINES, Mysql
@@ -40,13 +42,15 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
         planner.add_sequence(name, (await source.show_create("SEQUENCE", name))["Create Table"])
     for name in inventory.tables:
         await planner.add_table(name)
-    planner.add_programs(await read_programs(source, inventory))
+    await planner.add_programs(await read_programs(source, inventory))
     plan = planner.plan
     counted = await read_table_counters(source)
     plan.sequences += [SequencePair(source_table=name, sink_table=name) for name in counted if name in inventory.tables]
     lost = {(finding.kind, finding.subject) for finding in plan.findings if finding.severity != "note"}
     plan.expected = [
-        entry
+        replace(entry, name=planner.check_names.get((entry.table, entry.name), entry.name))
+        if entry.kind == "constraint"
+        else entry
         for entry in await read_catalog(source)
         if entry.table not in inventory.left_out and not lost & {(entry.kind, entry.subject), (entry.kind, entry.name)}
     ]
@@ -67,6 +71,9 @@ class _Planner:
         self._database = ""
         self._is_renamed = False
         self._is_same_version = False
+        self._other_databases = set[str]()
+        self.check_names = dict[tuple[str, str], str]()
+        """A table and the name of a check in the source -> its name in the sink, if that differs."""
         self.plan = StructurePlan(
             route="same engine", tables=[inventory.pair_table(name, name) for name in inventory.tables]
         )
@@ -77,6 +84,7 @@ class _Planner:
         [[sink_database, sink_version, sink_collation, is_explicit]] = await self._sink.fetch_rows(question)
         self._is_renamed = sink_database != self._database
         self._is_same_version = sink_version == version
+        self._other_databases = {name for (name,) in await self._source.fetch_rows("SHOW DATABASES")} - {self._database}
         self._collations = {row[0] for row in await self._sink.fetch_rows("SHOW COLLATION")}
         if not int(is_explicit):  # the server would add defaults of its own
             self._settings += ", explicit_defaults_for_timestamp = 1"
@@ -119,6 +127,8 @@ class _Planner:
         quoted = self._sink.quote_name(name)
         sql = self._inventory.definitions[name].replace(f"nextval({self._sink.quote_name(self._database)}.", "nextval(")
         table = parse_table(self._replace_collations(sql), is_mysql=True)
+        if self._source.is_mariadb and not self._sink.is_mariadb:
+            self._rename_checks(name, table)
         late = self._add_indexes(name, table)
         for key in table.foreign_keys:
             late.append(key.text)
@@ -134,6 +144,19 @@ class _Planner:
         self._add_statement("tables", "table", name, f"{table.head}(\n  {body}\n){self._choose_options(name, table)}")
         if not self._is_same_version:
             await self._try_columns(name, body)
+
+    def _rename_checks(self, name: str, table: ParsedTable) -> None:
+        """In MariaDB the name of a check is unique in its table, and may be that of its column. MySQL needs more."""
+        for number, check in enumerate(table.checks, 1):
+            new = f"{name[:56]}_chk_{number}"
+            self.check_names[name, check.name or check.column] = new
+            old = f"CONSTRAINT {self._sink.quote_name(check.name)} " if check.name else ""
+            clause = f"CHECK {check.expression.text}"
+            named = f"CONSTRAINT {self._sink.quote_name(new)} {clause}"
+            start = old or self._sink.quote_name(check.column)
+            table.items = [
+                item.replace(old + clause, named) if item.startswith(start) else item for item in table.items
+            ]
 
     def _add_indexes(self, name: str, table: ParsedTable) -> list[str]:
         """Build the indexes after the load that neither identify rows nor serve AUTO_INCREMENT. Returns their texts."""
@@ -172,7 +195,7 @@ class _Planner:
                 self.plan.findings.append(Finding("obstacle", "table", name, message, remedy))
         await sink.execute("SET sql_mode = @collect_mode")
 
-    def add_programs(self, programs: Sequence[Program]) -> None:
+    async def add_programs(self, programs: Sequence[Program]) -> None:
         """The server checks only views for what they use, so they come last and in their order."""
         views = {program.name: program for program in programs if program.kind == "view"}
         used = {program: _list_names(program.sql) for program in programs}
@@ -183,7 +206,8 @@ class _Planner:
         missing = {*self._inventory.left_out}
         for program in (*(other for other in programs if other.kind != "view"), *map(views.get, order.static_order())):
             assert program is not None
-            if problem := self._explain_omission(program, used[program], known, missing):
+            problem = self._explain_omission(program, used[program], known, missing)
+            if problem := problem or await self._try_view(program):
                 if program.kind in ("view", "function"):
                     missing.add(program.name)
                 self.plan.findings.append(Finding("loss", program.kind, program.name, *problem, program.sql))
@@ -194,6 +218,16 @@ class _Planner:
             phase = _PHASES.get(program.kind, "tables")
             self.plan.statements.append(DdlStatement(phase, program.kind, program.name, program.sql, settings))
 
+    async def _try_view(self, program: Program) -> tuple[str, str] | None:
+        """A view outlives the tables and columns that it reads, but then cannot be created again."""
+        try:
+            if program.kind == "view":
+                await self._source.describe_columns(self._source.quote_name(program.name))
+        except Permanent as error:
+            if "references invalid" in str(error):
+                return "it does not work in the source", "repair or drop it there"
+        return None
+
     def _explain_omission(
         self, program: Program, words: Sequence[str], known: Collection[str], missing: set[str]
     ) -> tuple[str, str] | None:
@@ -203,6 +237,8 @@ class _Planner:
         calls = {word for word, after in itertools.pairwise(words) if after == "("}
         if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else {*words}):
             return f"it uses {min(lacking)}, which is not migrated", "create it yourself when the sink has that"
+        if program.kind == "view" and (others := _list_sources(program.sql) & self._other_databases - {*known}):
+            return f"it reads the database {min(others)}", "create it yourself when the sink's server has that"
         triples = zip(words, words[1:], words[2:], strict=False)
         if self._is_renamed and any(
             first == self._database and dot == "." and name in known for first, dot, name in triples

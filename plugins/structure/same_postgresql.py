@@ -12,6 +12,7 @@ from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, quote_table
 from plugins.structure.pg_dump import DumpEntry, dump_sections
 from plugins.structure.plan import DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.quoting import quote_text
 from plugins.structure.rehearsal import rehearse_plan, withdraw_statements
 
 _NAME = r'(?:"(?:[^"]|"")+"|[^\s".(]+)'
@@ -60,6 +61,7 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
         else:
             plan.statements.append(_build_statement(source, entry, "tables"))
     plan.statements += _arrange_late_entries(source, after)
+    plan.statements += await _copy_settings(source, sink)
     catalog = await read_catalog(source)
     plan.expected = [replace(entry, definition="") for entry in catalog if entry.table not in excluded]
     withdraw_statements(plan, await rehearse_plan(sink, plan))
@@ -93,6 +95,8 @@ def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterato
         if (constraint and constraint[3]) or "REPLICA IDENTITY USING INDEX" in entry.sql:
             keys.add((entry.schema, statement.subject.removeprefix(f"{statement.table}.")))
             yield replace(statement, phase="tables")
+        elif entry.type == "MATERIALIZED VIEW DATA":
+            yield build_refresh(db, statement.subject)
         elif entry.type == "INDEX ATTACH" and (entry.schema, entry.name) in keys:
             yield replace(statement, phase="tables")
         elif entry.type == "FK CONSTRAINT" and constraint and constraint[1] and not _is_unchecked(entry.sql):
@@ -102,6 +106,23 @@ def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterato
             yield replace(statement, phase="validation", sql=validation)
         else:
             yield statement
+
+
+def build_refresh(db: Database, view: str) -> DdlStatement:
+    """Fill a materialized view. The functions that it calls may rely on the usual search path."""
+    sql = f"SET LOCAL search_path TO DEFAULT;\nREFRESH MATERIALIZED VIEW {quote_table(db, view)}"
+    return DdlStatement("finish", "materialized-view", view, f"{sql};\nSET LOCAL search_path = ''")
+
+
+async def _copy_settings(source: Database, sink: Database) -> list[DdlStatement]:
+    """Copy those settings of the database that change what the application's statements mean."""
+    [[database]] = await sink.fetch_rows("SELECT quote_ident(current_database())")
+    statements = []
+    for name, value in await source.fetch_rows(f"SELECT name, value FROM ({_SETTINGS}) AS s WHERE is_copied"):  # noqa: S608
+        change = f"ALTER DATABASE {database} SET {sink.quote_name(name)} FROM CURRENT"
+        sql = f"SELECT set_config({quote_text(name)}, {quote_text(value)}, true);\n{change}"
+        statements.append(DdlStatement("finish", "setting", name, sql))
+    return statements
 
 
 def _is_unchecked(sql: str) -> bool:
@@ -138,7 +159,7 @@ async def _find_omissions(source: Database, sink: Database) -> list[Finding]:
         message = f"publications and subscriptions are not copied: {publications}"
         findings.append(Finding("note", "publications", "", message, "create them in the sink"))
     if settings:
-        message = f"the settings of the database and its roles are not copied: {settings}"
+        message = f"these settings of the database and its roles are not copied: {settings}"
         findings.append(Finding("note", "settings", "", message, "set them with ALTER DATABASE in the sink"))
     if locale != sink_locale:
         message = (
@@ -162,16 +183,22 @@ JOIN pg_namespace AS n ON n.oid = relnamespace"""  # noqa: S608 -- a constant
 SEQUENCES = """
 SELECT nspname::text, relname::text,
        has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(s.oid, 'SELECT'),
-       EXISTS (SELECT FROM pg_extension WHERE s.oid = ANY(extconfig))
+       EXISTS (SELECT FROM pg_extension, pg_sequences WHERE s.oid = ANY(extconfig)
+               AND (schemaname, sequencename) = (nspname, relname) AND last_value IS NOT NULL)
 FROM pg_class AS s JOIN pg_namespace AS n ON n.oid = relnamespace
-WHERE relkind = 'S' AND nspname !~ '^(pg_|_collect)' AND relname !~ '^_collect' ORDER BY 1, 2"""
-"""Each sequence: its schema and name, whether it is readable, and whether an extension keeps the user's ids in it."""
-_DATABASE = """
+WHERE relkind = 'S' AND nspname !~ '^(pg_|_collect$)' AND relname !~ '^_collect_' ORDER BY 1, 2"""
+"""Each sequence: its schema and name, whether it is readable, and whether it is an extension's and was used."""
+_SETTINGS = """
+SELECT name, substr(setting, length(name) + 2) AS value, setrole = 0 AND (name LIKE '%.%' OR lower(name) IN (
+  'search_path', 'timezone', 'datestyle', 'intervalstyle', 'bytea_output', 'default_text_search_config',
+  'default_transaction_isolation', 'standard_conforming_strings', 'lc_monetary', 'lc_numeric', 'lc_time')) AS is_copied
+FROM pg_db_role_setting JOIN pg_database ON oid = setdatabase AND datname = current_database(),
+     unnest(setconfig) AS setting, split_part(setting, '=', 1) AS name"""
+_DATABASE = f"""
 SELECT EXISTS (SELECT FROM pg_largeobject_metadata),
        (SELECT string_agg(name, ', ') FROM (
           SELECT pubname FROM pg_publication WHERE pubname !~ '^_?collect_'
           UNION ALL SELECT subname FROM pg_subscription WHERE subdbid = d.oid) AS names(name)),
-       (SELECT string_agg(DISTINCT split_part(setting, '=', 1), ', ')
-        FROM pg_db_role_setting, unnest(setconfig) AS setting WHERE setdatabase = d.oid),
+       (SELECT string_agg(DISTINCT name, ', ') FROM ({_SETTINGS}) AS s WHERE NOT is_copied),
        pg_encoding_to_char(encoding) || ' ' || datcollate
-FROM pg_database AS d WHERE datname = current_database()"""
+FROM pg_database AS d WHERE datname = current_database()"""  # noqa: S608 -- a constant

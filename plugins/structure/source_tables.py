@@ -19,11 +19,13 @@ from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import build_relation, has_null_key
 from plugins.sqlite.virtual_tables import parse_virtual_table
 from plugins.structure.inventory import Inventory
-from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedTable, parse_index, parse_table
+from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedIndex, ParsedTable, parse_index, parse_table
 from plugins.structure.plan import Finding
 from plugins.structure.row_checks import Reference, check_values
 from plugins.structure.tokens import walk_tokens
 
+MAX_INDEX_BYTES = 2600
+"""What an entry of a B-tree in PostgreSQL is certain to hold."""
 _BIGINT = Type("int64")
 
 
@@ -35,6 +37,8 @@ class SourceColumn:
     parsed: ParsedField
     target: Field
     stored_members: Sequence[str] = ()
+    max_bytes: int = 0
+    """Of its longest value, if it is indexed and may be too long for that."""
 
     @property
     def name(self) -> str:
@@ -69,6 +73,11 @@ class SourceTable:
     columns: dict[str, SourceColumn]
     key: tuple[str, ...]
 
+    def list_whole_columns(self, index: ParsedIndex) -> list[SourceColumn]:
+        """List the columns whose whole values an index holds."""
+        names = (part.tokens[0].value.lower() for part in index.parts if len(part.tokens) == 1 and not part.prefix)
+        return [self.columns[name] for name in names if name in self.columns]
+
 
 class SourceTables:
     """All tables of a source. `findings`: what reading them has found."""
@@ -87,6 +96,7 @@ class SourceTables:
         await self._match_key_types()
         for table in self.tables.values():
             await self._check_rows(sink, table)
+            await self._measure_indexed_columns(table)
             if isinstance(self._source, Mysql):
                 await self._read_hidden_texts(table)
 
@@ -170,6 +180,30 @@ class SourceTables:
             for column in table.columns.values():
                 if column.target.type == types.NULL:
                     column.change_type(types.TEXT)
+
+    async def _measure_indexed_columns(self, table: SourceTable) -> None:
+        measured = dict[str, SourceColumn]()
+        for index in table.parsed.indexes:
+            columns = [each for each in table.list_whole_columns(index) if each.target.type.kind in ("text", "binary")]
+            if (
+                index.kind != "special"
+                and sum(4 * (each.target.type.length or 2**32) for each in columns) > MAX_INDEX_BYTES
+            ):
+                measured |= {column.name: column for column in columns}
+        lengths = []
+        for column in measured.values():
+            value = column.described.quoted
+            if not isinstance(self._source, Mysql):
+                value = f"CAST({value} AS BLOB)"
+            elif column.target.type.kind == "text":
+                value = f"CONVERT({value} USING utf8mb4)"
+            lengths.append(f"max(length({value}))")
+        if lengths:
+            [row] = await self._source.fetch_rows(
+                f"SELECT {', '.join(lengths)} FROM {self._source.quote_name(table.name)}"
+            )
+            for column, length in zip(measured.values(), row, strict=True):
+                column.max_bytes = length or 0
 
     async def _read_hidden_texts(self, table: SourceTable) -> None:
         """SHOW CREATE writes an emoji as "?". An ENUM column has '' where a lenient server was given another value."""

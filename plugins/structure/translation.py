@@ -20,11 +20,9 @@ from plugins.structure.programs import find_hidden_objects, read_programs
 from plugins.structure.quoting import quote_name, quote_text
 from plugins.structure.rehearsal import explain_refusal, rehearse_plan, withdraw_statements
 from plugins.structure.row_checks import find_orphans
-from plugins.structure.source_tables import SourceColumn, SourceTable, SourceTables
+from plugins.structure.source_tables import MAX_INDEX_BYTES, SourceColumn, SourceTable, SourceTables
 from plugins.structure.tokens import NotUnderstood, Token, split_tokens
 
-MAX_INDEXED_CHARACTERS = 670
-"""An entry of a B-tree holds about 2,700 bytes, and a character may take four."""
 MAX_NAMES = 8
 """Examples in a note."""
 _IN_CATALOG = ("table", "constraint", "foreign-key", "index", "trigger")
@@ -331,16 +329,22 @@ class _TableWriter:
             is_unique = index.kind != "plain"
             where = f" WHERE {self._translator.translate_condition(index.where)}" if index.where else ""
             terms = [self._translate_part(part, is_unique=is_unique) for part in index.parts]
-            if not is_unique and len(terms) == 1 and terms[0].sql.startswith("substr(") and index.parts[0].prefix:
-                self._create_index(
-                    index, label, f"USING hash ({self._translator.translate(index.parts[0].tokens).sql})"
-                )
+            is_long = sum(column.max_bytes for column in self._table.list_whole_columns(index)) > MAX_INDEX_BYTES
+            if is_long and index.kind == "primary":
+                message = "some values of its primary key are too long for an index of PostgreSQL"
+                self._add_finding(Finding("obstacle", "too-long", self._table.name, message, LEAVE_OUT))
+            is_cut = bool(index.parts[0].prefix) and terms[0].sql.startswith("substr(")
+            if not is_unique and len(terms) == 1 and (is_long or is_cut):
+                whole = self._translator.translate(index.parts[0].tokens).sql
+                self._create_index(index, label, f"USING hash ({whole}){where}")
                 return
-            exact = _format_parts(index.parts, [term.sql for term in terms])
+            forms = ["md5({})" if is_long and term.kind in ("text", "binary") else "{}" for term in terms]
+            exact = _format_parts(index.parts, [form.format(term.sql) for form, term in zip(forms, terms, strict=True)])
             if index.kind != "primary" or not self._table.key or any(part.prefix for part in index.parts):
                 self._create_index(index, label, exact + where)
             if is_unique and any(term.fold for term in terms):
-                folded = _format_parts(index.parts, [(term.fold or "{}").format(term.sql) for term in terms])
+                values = [(term.fold or "{}").format(term.sql) for term in terms]
+                folded = _format_parts(index.parts, [*map(str.format, forms, values)])
                 self._create_index(ParsedIndex("", "unique", (), ""), f"{label}_folded", folded + where)
                 columns = (word for word, term in zip(words, terms, strict=True) if term.fold)
                 self._writer.folded += [f"{self._table.name}.{column}" for column in columns]
@@ -355,7 +359,7 @@ class _TableWriter:
             if is_unique and collation not in _SQLITE_FOLDS:
                 raise NotUnderstood(f"the collation {collation}")
             term = term._replace(fold=_SQLITE_FOLDS.get(collation, ""))
-        is_short = column is not None and 0 < (column.target.type.length or 0) <= MAX_INDEXED_CHARACTERS
+        is_short = column is not None and 0 < (column.target.type.length or 0) <= MAX_INDEX_BYTES // 4
         if part.prefix and (is_unique or not is_short):
             return term._replace(sql=f"substr({term.sql}, 1, {part.prefix})")
         return term

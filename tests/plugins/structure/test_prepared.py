@@ -68,15 +68,22 @@ async def test_one_plan_names_every_misfit(mariadb: str, postgresql: str) -> Non
     assert await move.check() == ["foreign-key:players.players_team_fkey"]
 
 
-async def test_sequences_are_paired_by_column_and_by_name(postgresql: str) -> None:
+async def test_sequences_continue_and_materialized_views_are_refreshed(postgresql: str) -> None:
     source = ScratchDatabase(postgresql)
     sink = create_owned_database(postgresql)
     source.run("CREATE TABLE old (id serial)", "ALTER TABLE old RENAME TO notes", "CREATE SEQUENCE tickets")
     source.run("SELECT setval('old_id_seq', 40), setval('tickets', 7)")
     sink.run("CREATE TABLE notes (id int GENERATED ALWAYS AS IDENTITY)", "CREATE SEQUENCE tickets")
+    sink.run(
+        "CREATE FUNCTION count_notes() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN count(*) FROM notes; END'",
+        "CREATE MATERIALIZED VIEW z AS SELECT count_notes() AS n",
+        "CREATE MATERIALIZED VIEW a AS SELECT n FROM z",
+    )
     move = Move(source.url, sink.url)
     assert (await move.make_plan()).findings == []
+    sink.run("INSERT INTO notes DEFAULT VALUES")
     await move.build()
+    assert sink.read_table("a") == [{"n": 1}]
     assert sink.fetch_rows("INSERT INTO notes DEFAULT VALUES RETURNING id, nextval('tickets')") == [
         {"id": 41, "nextval": 8}
     ]

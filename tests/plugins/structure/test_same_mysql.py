@@ -85,11 +85,28 @@ async def test_mariadb_gets_its_own_collations_and_transactions(mysql8: str, mar
         sink.run("INSERT INTO words (word) VALUES ('a'), ('A')")
 
 
+async def test_mysql_takes_the_checks_of_mariadb(mariadb: str, mysql8: str) -> None:
+    _, sink, move = prepare_move(
+        mariadb,
+        mysql8,
+        """CREATE TABLE a (props json, n int CHECK (n > 0), CHECK (n < 9)); CREATE TABLE b (n int, CHECK (n < 9));
+        CREATE VIEW elsewhere AS SELECT 1 FROM mysql.user; CREATE VIEW broken AS SELECT n FROM b;
+        CREATE OR REPLACE TABLE b (m int, CHECK (m < 9))""",
+    )
+    await move.make_plan()
+    assert (move.list_names("obstacle"), move.list_names("loss")) == ([], ["view:broken", "view:elsewhere"])
+    await move.build()
+    assert await move.check() == []
+    sink.run("ALTER TABLE a DROP CHECK a_chk_2")
+    assert await move.check() == ["constraint:a.a_chk_2"]
+
+
 async def test_missing_privileges_and_types_are_named(mariadb: str, mysql8: str) -> None:
     source, sink, move = prepare_move(
         mariadb,
         mysql8,
         """CREATE TABLE hosts (address inet6); CREATE TABLE notes (id int);
+        CREATE TABLE bills (year int, id int AUTO_INCREMENT, PRIMARY KEY (year, id)) ENGINE MyISAM;
         CREATE TRIGGER stamp BEFORE INSERT ON notes FOR EACH ROW SET NEW.id = 1""",
     )
     for db, privileges in (source, "SELECT, TRIGGER"), (sink, "CREATE, CREATE TEMPORARY TABLES, SELECT"):
@@ -97,7 +114,13 @@ async def test_missing_privileges_and_types_are_named(mariadb: str, mysql8: str)
         db.run(f"GRANT {privileges} ON {db.name}.* TO {db.name}@'%', {db.name}@localhost")
     move = Move(*(db.url.replace("root@", f"{db.name}@") for db in (source, sink)))
     await move.make_plan()
-    assert move.list_names("obstacle") == ["privileges", "privileges:triggers", "table:hosts"]
+    assert move.list_names("obstacle") == [
+        "counter:bills",
+        "privileges",
+        "privileges:triggers",
+        "table:bills",
+        "table:hosts",
+    ]
     assert move.list_names("loss") == ["hidden:routines"]
 
 

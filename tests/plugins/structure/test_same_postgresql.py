@@ -151,6 +151,17 @@ async def test_one_plan_names_all_that_the_users_may_not_do(postgresql: str) -> 
     assert move.list_names("loss") == ["event-trigger:watch", "extension:pg_buffercache", "large-objects"]
 
 
+async def test_settings_that_the_application_relies_on_arrive(postgresql: str) -> None:
+    source, sink, move = await prepare(postgresql, 'CREATE SCHEMA "My app" CREATE TABLE notes (id int)')
+    for setting in ('search_path = "My app", public', "timezone = 'Asia/Tokyo'", "work_mem = '9MB'"):
+        source.run(f"ALTER DATABASE {source.name} SET {setting}")
+    assert (await move.make_plan()).list_open_findings([]) == []
+    assert [finding.message[-10:] for finding in move.plan.findings if finding.kind == "settings"] == [": work_mem"]
+    await move.build()
+    question = "SELECT count(*), current_setting('timezone') AS zone, current_setting('search_path') FROM notes"
+    assert sink.fetch_rows(question) == source.fetch_rows(question)
+
+
 async def test_a_missing_or_old_pg_dump_names_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pg_dump, "_FOLDERS", ())
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -165,6 +165,18 @@ async def test_sqlite_tables_behave_as_before(tmp_path: Path, postgresql: str) -
     assert (await compare_behaviour(move, SQLITE_STEPS)).count("refused") == 9
 
 
+async def test_long_values_are_indexed(tmp_path: Path, postgresql: str) -> None:
+    text = random.Random(47).randbytes(5000).hex()
+    insert = f"INSERT INTO pages (url, body) VALUES ('{text}', '{text}')"
+    script = "CREATE TABLE pages (url TEXT UNIQUE, body TEXT, seen BOOLEAN DEFAULT 'f'); CREATE INDEX b ON pages (body)"
+    move, sink = await prepare_move(tmp_path, postgresql, f"{script}; CREATE INDEX c ON pages (seen, body); {insert}")
+    assert (await move.make_plan()).list_open_findings([]) == []
+    await move.build(PHASES[:1])
+    sink.run(insert)
+    await move.build(PHASES[1:])
+    assert await compare_behaviour(move, [insert, insert.replace("('", "('x")]) == ["refused", "accepted"]
+
+
 CONDITIONS = [
     "a > b", "a + b * 2 <> 5", "a / b > 1", "a % 2 = 0", "-a < b - 1", "a * 2000000000 > b", "NOT a",
     "a BETWEEN 1 AND b",
@@ -259,6 +271,9 @@ async def test_one_plan_names_all_that_sqlite_loses(tmp_path: Path, postgresql: 
         """
         CREATE TABLE tags (name TEXT PRIMARY KEY, slug TEXT UNIQUE ON CONFLICT REPLACE CHECK (slug GLOB '[a-z]*'),
                            parent TEXT REFERENCES tags, kind TEXT REFERENCES tags (parent), lost REFERENCES nowhere);
+        CREATE TABLE _collect_mine (id INT);
+        CREATE TABLE _collection (mixed BLOB);
+        INSERT INTO _collection VALUES (x'00'), ('text');
         CREATE VIRTUAL TABLE search USING fts5(body);
         CREATE VIEW names AS SELECT name FROM tags;
         CREATE TRIGGER keep BEFORE DELETE ON tags BEGIN SELECT RAISE(ABORT, 'no'); END;
@@ -268,11 +283,13 @@ async def test_one_plan_names_all_that_sqlite_loses(tmp_path: Path, postgresql: 
     assert move.list_names("obstacle") == ["nul:tags.slug"]
     assert "primary-key:tags" in move.list_names("note")
     assert move.list_names("loss") == [
+        "blobs:_collection.mixed",
         "clause:tags.1",
         "constraint:tags.tags_slug_check",
         "foreign-key:tags.tags_kind_fkey",
         "foreign-key:tags.tags_lost_fkey",
         "orphans:tags.tags_parent_fkey",
+        "table:_collect_mine",
         "trigger:keep",
         "view:names",
         "virtual-table:search",
