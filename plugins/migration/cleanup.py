@@ -1,4 +1,5 @@
 """Removes what a migration has created in the two databases. Each function can be repeated after a crash."""
+# ruff: noqa: S608 -- the statements are constants
 
 from collections.abc import Collection
 
@@ -25,6 +26,12 @@ SELECT IF(table_type IN ('VIEW', 'SEQUENCE'), table_type, 'TABLE'), table_name F
 WHERE table_schema = database()
 UNION ALL SELECT routine_type, routine_name FROM information_schema.routines WHERE routine_schema = database()
 UNION ALL SELECT 'EVENT', event_name FROM information_schema.events WHERE event_schema = database()"""
+_OWN_INDEX = "'^collect_[0-9a-f]{12}$'"
+"""A mirror creates it if a table of the application has no unique index on the source's key."""
+_POSTGRESQL_INDEXES = f"SELECT oid::regclass::text FROM pg_class WHERE relkind IN ('i', 'I') AND relname ~ {_OWN_INDEX}"
+_MYSQL_INDEXES = f"""
+SELECT DISTINCT index_name, table_name FROM information_schema.statistics
+WHERE table_schema = database() AND index_name REGEXP {_OWN_INDEX}"""
 _OWN_PREFIX = "_collect_"
 
 
@@ -67,4 +74,9 @@ async def remove_state_tables(records: RecordTable) -> None:
     for quoted in await list_state_tables(db):
         await db.execute(f"DROP TABLE IF EXISTS {quoted}")
     if is_postgresql(db):
+        for (index,) in await db.fetch_rows(_POSTGRESQL_INDEXES):
+            await db.execute(f"DROP INDEX {index}")
         await db.execute(f"DROP SCHEMA IF EXISTS {STATE_SCHEMA}")
+    else:
+        for index, table in await db.fetch_rows(_MYSQL_INDEXES):
+            await db.execute(f"DROP INDEX {db.quote_name(index)} ON {db.quote_name(table)}")

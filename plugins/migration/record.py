@@ -10,6 +10,7 @@ from typing import Literal, Self
 import msgspec
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.changes import ChangePosition
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.plan import Finding, StructurePlan
 
@@ -96,6 +97,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         loads: Counts the times that the step "load" has started over.
         caveats: The losses that the last comparison has found.
         report: The last verdict of the running call.
+        position, checksums: The source's log, and its other tables, at the verdict "safe to switch".
 
     """
 
@@ -116,6 +118,8 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
     loads: int = 0
     caveats: list[Finding] = []
     report: MigrationReport | None = None
+    position: ChangePosition | None = None
+    checksums: dict[str, str] = {}
 
     def list_open_findings(self) -> list[Finding]:
         """List the obstacles, and the losses that the user has not accepted."""

@@ -61,6 +61,19 @@ def locate_loaded_table(db: Database, table: TablePair) -> tuple[str | None, str
     return schema, next((other for other in spellings if other.casefold() == name.casefold()), name)
 
 
+async def find_foreign_triggers(db: Database, plan: StructurePlan) -> list[Finding]:
+    """Find the triggers of a MySQL sink that its user could drop, but not create again."""
+    if is_postgresql(db):
+        return []
+    tables = {table.sink for table in plan.tables}
+    message = "it must be dropped for the load, and only its definer can create it again"
+    return [
+        Finding("obstacle", "definer", f"{table}.{name}", message, "connect to the sink as that user")
+        for table, name, may_create in await db.fetch_rows(_MYSQL_TRIGGERS)
+        if table in tables and not may_create
+    ]
+
+
 async def suspend_rules(records: RecordTable, record: MigrationRecord) -> None:
     """Make the sink ready for a load."""
     db = records.db
@@ -180,12 +193,9 @@ async def _build_orphan_query(db: Database, table: str, key: str) -> str:
 
 async def _list_mysql_triggers(db: Database, tables: set[str]) -> list[SuspendedRule]:
     rules = []
-    for table, name, may_create in await db.fetch_rows(_MYSQL_TRIGGERS):
+    for table, name, _ in await db.fetch_rows(_MYSQL_TRIGGERS):
         if table not in tables:
             continue
-        if not may_create:
-            problem = f"the trigger {name} must be dropped for the load, but only its definer can create it again"
-            raise Permanent(f"{db.label}: {problem}; connect as that user", code="permission")
         [[_, sql_mode, text, *_]] = await db.fetch_rows(f"SHOW CREATE TRIGGER {db.quote_name(name)}")
         drop = f"DROP TRIGGER {db.quote_name(name)}"
         rules.append(

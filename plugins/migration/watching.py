@@ -85,15 +85,28 @@ class LogWatch:
         self._reader: asyncio.Task[None] | None = None
         self._has_uncommitted = False
         self._needs_catalog = False
+        self._confirms = True
         self.changes = ChangedRows()
 
-    async def start(self, context: CollectContext) -> None:
-        """Begin at the end of the log, and keep reading until `close`. All earlier changes are visible afterwards."""
-        self._position = await self._source.open_log(context, None)
+    async def start(self, context: CollectContext, position: ChangePosition | None = None) -> None:
+        """Keep reading until `close`. All earlier changes are visible afterwards.
+
+        It begins at the end of the log, or at a result of `export_position`. The server then discards nothing.
+        """
+        self._confirms = position is None
+        self._position = await self._source.open_log(context, position)
         self.last_change = to_log_order(self._position.log)
         await self._read_catalog()
         await self._source.wait_until_visible()
         self._reader = asyncio.create_task(self._read_forever())
+
+    def export_position(self, slot: str) -> ChangePosition:
+        """Return the place that `drain` has reached, for a later watch on an older replication `slot`."""
+        position = msgspec.json.decode(msgspec.json.encode(self._position), type=ChangePosition)
+        if "slot" in position.origin:
+            position.origin["slot"] = slot
+            position.origin.pop("commit", None)
+        return position
 
     async def close(self) -> None:
         if self._reader is not None:
@@ -135,7 +148,8 @@ class LogWatch:
                 else:
                     self.changes.add_table(event.table)
         if events and isinstance(events[-1], Commit):
-            await self._source.confirm_position(self._position.log)
+            if self._confirms:
+                await self._source.confirm_position(self._position.log)
             if self._needs_catalog:
                 await self._read_catalog()
 
@@ -164,20 +178,23 @@ def _identify_changed_row(change: Change) -> ChangedRow | None:
 
 
 class ChecksumWatch:
-    """Lets the server compute a checksum of the rows of some `tables`, each of which has a label."""
+    """Lets the server compute a checksum of the rows of some `tables`, each of which has a label.
+
+    `checksums`: the last one of each table, by its label.
+    """
 
     def __init__(self, db: Database, tables: Mapping[str, TableName]) -> None:
         self._db = db
         self._tables = tables
-        self._checksums: dict[str, str] = {}
+        self.checksums: dict[str, str] = {}
 
     async def take_changed_tables(self) -> set[str]:
         """Return the labels of the tables that have changed since the last call."""
         db = self._db
-        before = self._checksums
-        self._checksums = {}
+        before = self.checksums
+        self.checksums = {}
         for label, place in self._tables.items():
-            self._checksums[label] = ""
+            self.checksums[label] = ""
             if described := await db.describe_table(*place):
-                self._checksums[label] = await db.digest_table(db.quote_table(*place), [*described.columns.values()])
-        return {label for label, checksum in self._checksums.items() if before.get(label) != checksum}
+                self.checksums[label] = await db.digest_table(db.quote_table(*place), [*described.columns.values()])
+        return {label for label, checksum in self.checksums.items() if before.get(label) != checksum}

@@ -29,6 +29,7 @@ BENCHMARKS = {
     "failover": "failover times of real nodes, measured over 50 kills",
     "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
     "metrics": "how much throughput the metrics cost",
+    "migrate": "`collect migrate` against pgloader and pgcopydb, and its pause at the cut-over",
     "movers": "twelve copy jobs against DuckDB, dlt and Sling; writes docs/performance.md",
     "page": "how fast the web page loads with a million tasks",
     "peers": "the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md",

@@ -101,11 +101,6 @@ class PendingRows:
         await self._mirror.wait_for_position(self._watch.last_change)
         return changes
 
-    async def list_late_writes(self) -> set[str]:
-        """Return the tables that have changed since `take_last_changes`."""
-        await self._watch.drain()
-        return self._watch.changes.list_tables()
-
 
 def _list_keys(rows: Mapping[str, Mapping[bytes, ChangedRow]]) -> dict[str, list[dict[str, object]]]:
     return {name: [row.key for row in changed.values()] for name, changed in rows.items()}

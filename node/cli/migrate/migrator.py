@@ -1,7 +1,7 @@
 """Carries out the steps of a migration. The record in the sink names the next one, and each can be repeated.
 
 Invariant: "safe to switch" is stored in the record before it is said. From then on the application may write to the
-sink, so no later call loads or compares anything.
+sink, so no later call loads anything. It only checks that the source has not changed since.
 
 What was compared is not stored, because nobody watches the databases between two calls. A call that continues the
 migration takes the foreign keys and triggers out of force again, and compares all rows.
@@ -15,7 +15,8 @@ from collections.abc import AsyncIterator, Collection
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError
+from collect_node.plugin import CollectError, Permanent
+from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
 from node.cli.diff.addresses import open_companion
 from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
@@ -63,11 +64,13 @@ class Migrator:
         self._source = endpoints.source
         self._sink = records.db
         self._records = records
+        self._requests = records
         self._record = record
         self._plan = record.plan
         self._engine = engine
         self._report = report
         self._display = StepDisplay()
+        self._watch: LogWatch | None = None
         self._stopped_at: float | None = None
         """When the user has said that the application has stopped."""
         unfollowed = [table.source for table in self._plan.tables if table.source not in record.followed_tables]
@@ -78,9 +81,14 @@ class Migrator:
         places = {table.source: locate_loaded_table(self._sink, table) for table in unguarded}
         self._sink_checksums = ChecksumWatch(self._sink, places)
 
-    async def reach_verdict(self, *, has_stopped: bool) -> None:
-        """Run the steps up to the verdict, and store it. `has_stopped`: do not wait for the cut-over."""
+    async def reach_verdict(self, lock: RecordTable, *, has_stopped: bool) -> None:
+        """Run the steps up to the verdict, and store it.
+
+        `lock`: the session that holds the lock. It looks for the request to cut over, so that it is not idle for days.
+        `has_stopped`: do not wait for that request.
+        """
         record = self._record
+        self._requests = lock
         self._stopped_at = time.monotonic() if has_stopped else None
         with self._display:
             await require_same_structure(self._source, record)
@@ -155,30 +163,29 @@ class Migrator:
         names = [table.source for table in self._plan.tables]
         self._display.begin_step("Comparing all rows")
         if not names:
-            return await self._finish_structure(None)
+            return await self._finish_structure()
         job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
         comparer = TableComparer(build_plugins(None), self._plan.tables, self._display.count_rows)
         await self._take_sink_writes()
         await self._source_checksums.take_changed_tables()
         problems = await compare_changes(comparer, ChangedRows(tables={*self._unfollowed}))
-        pending = None
         if self._record.follow:
-            pending, problems = await self._follow_until_cutover(stack, comparer, {item.subject for item in problems})
+            problems = await self._follow_until_cutover(stack, comparer, {item.subject for item in problems})
         if not problems:
             problems = await compare_changes(comparer, ChangedRows(tables=await self._take_sink_writes()))
         self._report.tables = [ComparedTable(name, rows) for name, rows in sorted(comparer.row_counts.items())]
         self._record.caveats = [*comparer.caveats.values()]
         if problems or (problems := self._record.list_open_findings()):
-            return [*problems, *await self._find_late_writes(pending)]
-        return await self._finish_structure(pending)
+            return [*problems, *await self._find_late_writes()]
+        return await self._finish_structure()
 
     async def _take_sink_writes(self) -> set[str]:
         return await guards.take_foreign_writes(self._records) | await self._sink_checksums.take_changed_tables()
 
     async def _follow_until_cutover(
         self, stack: contextlib.AsyncExitStack, comparer: TableComparer, outdated: set[str]
-    ) -> tuple[PendingRows | None, list[Finding]]:
+    ) -> list[Finding]:
         """Compare, wait for the user, and compare what has changed. `outdated`: unfollowed tables that differ."""
         record = self._record
         pending = None
@@ -186,16 +193,10 @@ class Migrator:
         async with contextlib.AsyncExitStack() as following:
             if record.followed_tables:
                 mirror = await following.enter_async_context(self._follow_log())
-                source, context = await self._endpoints.create_log_source(
-                    self._endpoints.format_follow(record, watches=True)
-                )
-                watch = LogWatch(source, record.followed_tables)
-                stack.push_async_callback(watch.close)
-                await watch.start(context)
-                pending = PendingRows(comparer, watch, mirror)
+                pending = PendingRows(comparer, await self._start_watch(stack), mirror)
                 await pending.compare_all(record.followed_tables)
             if problems := await self._wait_for_cutover(pending):
-                return None, problems
+                return problems
             self._display.begin_step("Cutting over")
             if pending is not None:
                 changes = await pending.take_last_changes()
@@ -205,7 +206,15 @@ class Migrator:
             await self._engine.copy_tables(self._endpoints.format_copy(record, outdated), "cutover")
         for name in outdated | await self._take_sink_writes():
             changes.add_table(name)
-        return pending, await compare_changes(comparer, changes)
+        return await compare_changes(comparer, changes)
+
+    async def _start_watch(self, stack: contextlib.AsyncExitStack, position: ChangePosition | None = None) -> LogWatch:
+        arguments = self._endpoints.format_follow(self._record, watches=position is None)
+        source, context = await self._endpoints.create_log_source(arguments)
+        self._watch = LogWatch(source, self._record.followed_tables)
+        stack.push_async_callback(self._watch.close)
+        await self._watch.start(context, position)
+        return self._watch
 
     async def _wait_for_cutover(self, pending: PendingRows | None) -> list[Finding]:
         """Keep comparing the changed rows until the application has stopped. Returns early if rows differ."""
@@ -220,8 +229,8 @@ class Migrator:
         settled_at = described_at = time.monotonic()
         with listen_for_enter() as entered:
             self._display.announce_readiness()
-            while not (entered.is_set() or await self._records.is_cutover_requested()):
-                await asyncio.sleep(POLL_SECONDS)
+            while not (entered.is_set() or await self._requests.is_cutover_requested()):
+                await asyncio.sleep(2 * POLL_SECONDS)
                 if time.monotonic() - described_at >= STRUCTURE_SECONDS:
                     await require_same_structure(self._source, self._record)
                     described_at = time.monotonic()
@@ -233,7 +242,7 @@ class Migrator:
         self._stopped_at = time.monotonic()
         return []
 
-    async def _finish_structure(self, pending: PendingRows | None) -> list[Finding]:
+    async def _finish_structure(self) -> list[Finding]:
         """Put the rest of the structure in force, and check it. The look for late writes comes last."""
         self._display.begin_step("Setting sequences, foreign keys and triggers")
         await restore_rules(self._sink, self._record)
@@ -255,7 +264,7 @@ class Migrator:
         for name in sorted(await guards.take_foreign_writes(self._records)):
             message = "somebody else has written to this table of the sink during the cut-over"
             problems.append(Finding("obstacle", "sink-write", name, message, "stop that, and repeat the command"))
-        return [*problems, *await self._find_late_writes(pending)]
+        return [*problems, *await self._find_late_writes()]
 
     async def validate_keys(self) -> list[Finding]:
         """Check the loaded rows against the foreign keys."""
@@ -268,7 +277,7 @@ class Migrator:
             problems.append(Finding("obstacle", "orphans", "", str(error), "correct these rows"))
         return problems
 
-    async def _find_late_writes(self, pending: PendingRows | None) -> list[Finding]:
+    async def _find_late_writes(self) -> list[Finding]:
         if self._record.follow and self._stopped_at is None:
             return []  # the application may still run
         remedy = "stop everything that writes to the source, and repeat the command"
@@ -281,10 +290,28 @@ class Migrator:
             if other.writes
         ]
         self._report.as_of = dt.datetime.now(dt.UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+        return problems + await self._list_written_tables("after its last comparison began", remedy)
+
+    async def _list_written_tables(self, since: str, remedy: str) -> list[Finding]:
         written = await self._source_checksums.take_changed_tables()
-        written |= await pending.list_late_writes() if pending else set()
-        message = "the source has changed after its last comparison began"
-        return problems + [Finding("obstacle", "late-write", name, message, remedy) for name in sorted(written)]
+        if self._watch is not None:
+            await self._watch.drain()
+            written |= self._watch.changes.list_tables()
+        message = f"the source has changed {since}"
+        return [Finding("obstacle", "late-write", name, message, remedy) for name in sorted(written)]
+
+    async def find_writes_since_verdict(self) -> list[Finding]:
+        """Check that "safe to switch" still holds. An earlier call has stored it, and the user may not have seen it."""
+        since = f"since the verdict of {self._report.as_of}"
+        remedy = "unless the application has switched since then, migrate again"
+        self._source_checksums.checksums = self._record.checksums
+        try:
+            async with contextlib.aclosing(contextlib.AsyncExitStack()) as stack:
+                if self._record.position is not None:
+                    await self._start_watch(stack, self._record.position)
+                return await self._list_written_tables(since, remedy)
+        except Permanent:
+            return [Finding("obstacle", "late-write", "", f"the log no longer shows what has changed {since}", remedy)]
 
     async def _store_verdict(self, problems: Collection[Finding]) -> None:
         record = self._record
@@ -302,6 +329,8 @@ class Migrator:
         if not problems:
             await guards.remove_guards(self._records)
             record.step = "clean up"
+            record.checksums = self._source_checksums.checksums
+            record.position = self._watch.export_position(record.slot) if self._watch else None
         report.list_findings(record)
         record.report = replace(report, verdict="not safe to switch" if problems else "safe to switch")
         await self._records.write_record(record)

@@ -12,7 +12,7 @@ from node.cli.failures import CommandError
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
 from plugins.migration.cleanup import list_drop_statements, list_state_tables
 from plugins.migration.record import MigrationRecord, is_postgresql
-from plugins.migration.suspension import locate_sink_table
+from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.sql.database import Database
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import choose_schema, is_own_table
@@ -46,7 +46,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
 
 
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
-    findings = []
+    findings = await find_foreign_triggers(endpoints.sink, record.plan)
     if tables := await list_state_tables(endpoints.sink):
         message = f"`collect copy` or a task has written to the sink, which has its table {tables[0]}"
         remedy = "migrate into a new database, since a copy has no indexes, defaults or foreign keys"

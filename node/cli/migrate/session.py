@@ -25,7 +25,6 @@ from node.tuning import tune_arrow
 from plugins.migration import cleanup
 from plugins.migration.record import MigrationRecord, MigrationReport, RecordTable, is_postgresql
 from plugins.migration.suspension import restore_rules, validate_rules
-from plugins.structure.checking import check_structure
 from plugins.structure.plan import Finding
 
 LOCK_SECONDS = 3.0
@@ -60,6 +59,7 @@ class MigrationSession:
 
     _endpoints: Endpoints
     _records: RecordTable
+    _lock: RecordTable
 
     def __init__(self, arguments: MigrationArguments, *, prints_text: bool) -> None:
         self._arguments = arguments
@@ -103,13 +103,13 @@ class MigrationSession:
         return record
 
     async def _lock_sink(self) -> bool:
-        """Take the lock on a session that is always idle. Returns False if its holder has given the verdict instead."""
-        holder = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
+        """Take the lock on a session that runs no long statement. Returns False if its holder has given the verdict instead."""
+        self._lock = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
         deadline = time.monotonic() + LOCK_SECONDS
         has_asked = False
-        while not (is_locked := await holder.try_lock()) or has_asked:
+        while not (is_locked := await self._lock.try_lock()) or has_asked:
             record = await self._read_record() if self._arguments.cut_over else None
-            if record is not None and record.report is not None:
+            if has_asked and record is not None and record.report is not None:
                 await self._records.withdraw_request()
                 self.report = record.report
                 self._print_verdict()
@@ -164,7 +164,10 @@ class MigrationSession:
             await engine.lock()
             if record.step == "clean up":
                 assert record.report is not None
-                self.report = record.report
+                self.report = msgspec.structs.replace(record.report, verdict="failed")
+                migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
+                self.report.problems = await migrator.find_writes_since_verdict()
+                self.report.verdict = "not safe to switch" if self.report.problems else "safe to switch"
                 self._print_verdict()
                 await self._finish_migration(record, engine)
             elif self._arguments.give_up or record.step == "giving up":
@@ -200,7 +203,7 @@ class MigrationSession:
         await self._records.write_record(record)
         await self._records.withdraw_request()
         await Migrator(self._endpoints, self._records, record, engine, self.report).reach_verdict(
-            has_stopped=arguments.cut_over
+            self._lock, has_stopped=arguments.cut_over
         )
         self._print_verdict()
         if record.step == "clean up":
@@ -231,15 +234,12 @@ class MigrationSession:
 
     async def _finish_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
         """Clean up after "safe to switch". The application may already be using the sink."""
-        await cleanup.release_source(self._endpoints.source, record)
         problems = list[Finding]()
         if validates_later(record):
             print_event("Validating the foreign keys. The application can run meanwhile.")
             problems = await Migrator(self._endpoints, self._records, record, engine, self.report).validate_keys()
-            plan = msgspec.structs.replace(record.plan, sequences=[])
-            problems = problems or await check_structure(self._endpoints.source, self._records.db, plan)
         await self._hand_over_verdict()
-        await self._remove_traces(engine)
+        await self._remove_traces(record, engine)
         if problems:
             self.report.verdict = "not safe to switch"
             self.report.problems = problems
@@ -263,12 +263,13 @@ class MigrationSession:
             await restore_rules(sink, record)
             self.report.problems = await validate_rules(sink, record)
         await cleanup.drop_objects(sink, created)
-        await self._remove_traces(engine)
+        await self._remove_traces(record, engine)
         self.report.verdict = "given up"
         self._print_verdict()
 
-    async def _remove_traces(self, engine: CopyEngine) -> None:
+    async def _remove_traces(self, record: MigrationRecord, engine: CopyEngine) -> None:
         await cleanup.remove_state_tables(self._records)
         engine.remove_state()
+        await cleanup.release_source(self._endpoints.source, record)
         await self._records.drop()
         self._unfinished = None

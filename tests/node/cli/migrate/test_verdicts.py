@@ -94,9 +94,16 @@ def test_planted_faults_never_get_safe_to_switch(postgresql_logical: str) -> Non
     assert list_problems(report) == ["constraint:orders.positive", "late-write:audit.events", "late-write:tags"]
 
     run_psql(sink, "ALTER TABLE orders ADD CONSTRAINT positive CHECK (total > 0)")
-    run_migration(source, sink, "--cut-over")
+    gate.close_at(STEPS["validate"])
+    with start_migration(source, sink, "--cut-over") as migration:
+        migration.wait_for(gate.is_holding)
+        assert "Safe to switch" in migration.read_text()
+    gate.open()
+    expected = dump_database(source, "--no-publications")
+    run_psql(source, "DELETE FROM tags WHERE uses = 4")  # the user has missed the verdict
+    assert list_problems(read_report(source, sink, "--follow", code=1)) == ["late-write:tags"]
     gate.remove()
-    assert dump_database(sink) == dump_database(source)
+    assert dump_database(sink) == expected
     require_no_traces(source)
 
 
