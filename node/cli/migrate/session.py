@@ -103,15 +103,16 @@ class MigrationSession:
         return record
 
     async def _lock_sink(self) -> bool:
-        """Take the lock on a session that runs no long statement. Returns False if its holder has given the verdict instead."""
+        """Take the lock, on a session of its own. Returns False if its holder has given a new verdict instead."""
         self._lock = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
         deadline = time.monotonic() + LOCK_SECONDS
+        earlier = record.report if (record := await self._read_record()) else None
         has_asked = False
         while not (is_locked := await self._lock.try_lock()) or has_asked:
             record = await self._read_record() if self._arguments.cut_over else None
-            if has_asked and record is not None and record.report is not None:
+            if record is not None and record.report not in (None, earlier):
                 await self._records.withdraw_request()
-                self.report = record.report
+                self.report = record.report or self.report
                 self._print_verdict()
                 return False
             if is_locked:
@@ -121,7 +122,7 @@ class MigrationSession:
                 has_asked = True
             elif not has_asked and time.monotonic() > deadline:
                 raise CommandError("another `collect migrate` is working on this sink; wait for it, or stop it")
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(2 * POLL_SECONDS)
         return True
 
     async def _show_plan(self) -> None:
