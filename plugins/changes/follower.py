@@ -409,6 +409,8 @@ class LogFollower:
             self._behind_since = max(self._behind_since or 0, self._log_end[1])
             self._position.synced_at = round(self._log_end[1], 3)
             self._log_end = None
+            if not self._caught_up and self._task.mirrors and self._source.options.idle_timeout == "never":
+                self._urgent = True  # so that the sink shows at once that the mirror has caught up
             self._caught_up = True
 
     # ---- the tables

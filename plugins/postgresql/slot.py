@@ -21,6 +21,8 @@ MIN_VERSION = 130_000
 RELEASE_POLLS = 100
 POLL_SECONDS = 0.05
 """How long to wait for a slot after its reader was told to end."""
+NOT_YET_PUBLISHED = "it could not be published yet"
+"""Begins the problem of a table that was locked. The next look at the catalogue tries again."""
 _OPTIONS = "publish_via_partition_root = true"
 
 
@@ -96,7 +98,7 @@ class ReplicationSlot:
             if not (self.owns_publication and table.is_owned):
                 problems[table.name] = self.explain_unpublished(db, table)
             elif error := await self._try_alter(db, f"ADD TABLE ONLY {table.quoted}"):
-                problems[table.name] = f"it could not be published yet: {error}"
+                problems[table.name] = f"{NOT_YET_PUBLISHED}: {error}"
         return problems
 
     async def withdraw_unsafe_tables(self, db: Database) -> list[str]:

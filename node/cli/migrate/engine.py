@@ -26,6 +26,7 @@ from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments
 from node.cli.failures import CommandError
 from plugins.migration.watching import to_log_order
+from plugins.postgresql.slot import NOT_YET_PUBLISHED
 from plugins.sql.database import Database
 from plugins.sql.state_place import locate_state
 from plugins.sql.writing.state import POSITIONS
@@ -149,9 +150,10 @@ class MirrorProgress:
         positions = [position for position in await self._read_positions() if position.at >= self._child.started_at]
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
-        if stopped := [f"table {name}: {state.reason}" for name, state in tables.items() if state.status]:
+        reasons = {name: state.reason.partition("; the task then")[0] for name, state in tables.items() if state.status}
+        if stopped := [f"table {name}: {why}" for name, why in reasons.items() if not why.startswith(NOT_YET_PUBLISHED)]:
             raise CommandError("\n".join(stopped))
-        return bool(tables) and all(state.live and not state.load for state in tables.values())
+        return bool(tables) and all(state.live and not (state.load or state.status) for state in tables.values())
 
     async def wait_for_position(self, wanted: Any) -> None:
         """Wait until the sink has all tables, with the changes up to a result of `to_log_order`."""

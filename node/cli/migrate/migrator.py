@@ -192,8 +192,9 @@ class Migrator:
         changes = ChangedRows()
         async with contextlib.AsyncExitStack() as following:
             if record.followed_tables:
+                watch = await self._start_watch(stack)
                 mirror = await following.enter_async_context(self._follow_log())
-                pending = PendingRows(comparer, await self._start_watch(stack), mirror)
+                pending = PendingRows(comparer, watch, mirror)
                 await pending.compare_all(record.followed_tables)
             if problems := await self._wait_for_cutover(pending):
                 return problems

@@ -7,6 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.schema.losses import Loss
 from node.cli.failures import CommandError
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
@@ -16,7 +17,7 @@ from plugins.migration.suspension import find_foreign_triggers, locate_sink_tabl
 from plugins.sql.database import Database
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import choose_schema, is_own_table
-from plugins.structure.plan import Finding
+from plugins.structure.plan import Finding, TablePair
 from plugins.structure.planning import plan_structure
 from plugins.table_names import ALL_SCHEMAS, matches_name
 
@@ -37,12 +38,19 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         definitions=definitions,
         existing=await list_drop_statements(sink),
     )
+    record.plan.tables = [*map(_note_reserved_column, record.plan.tables)]
     followed = record.followed_tables
     record.unloaded = [table.source for table in record.plan.tables if table.source not in followed]
     record.plan.findings += await _find_obstacles(endpoints, record)
     if record.follow:
         record.plan.findings += await _check_log(endpoints, record)
     return record
+
+
+def _note_reserved_column(table: TablePair) -> TablePair:
+    """A change stream refuses a table with a column that is named like one of its own fields."""
+    taken = [name for name in CHANGE_FIELDS if name in (*table.columns, *table.skipped_columns)]
+    return replace(table, log_gap=f"a change stream cannot carry its column {taken[0]}") if taken else table
 
 
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
