@@ -45,7 +45,8 @@ class PendingRows:
     async def compare_all(self, tables: Collection[str]) -> None:
         """Compare whole tables while the application runs. The rows that differ become pending."""
         await self._mirror.wait_for_position(self._watch.last_change)
-        self._watch.changes = ChangedRows()
+        await self._watch.drain()
+        self._watch.changes = ChangedRows()  # the comparison sees these
         for name, result in (await self._comparer.compare_tables(dict.fromkeys(tables))).items():
             self._keep_differences(name, result)
 

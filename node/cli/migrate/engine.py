@@ -151,7 +151,9 @@ class MirrorProgress:
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
         reasons = {name: state.reason.partition("; the task then")[0] for name, state in tables.items() if state.status}
-        if stopped := [f"table {name}: {why}" for name, why in reasons.items() if not why.startswith(NOT_YET_PUBLISHED)]:
+        if stopped := [
+            f"table {name}: {why}" for name, why in reasons.items() if not why.startswith(NOT_YET_PUBLISHED)
+        ]:
             raise CommandError("\n".join(stopped))
         return bool(tables) and all(state.live and not (state.load or state.status) for state in tables.values())
 

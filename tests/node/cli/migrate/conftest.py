@@ -52,6 +52,17 @@ SHOP_WRITES = (
     "UPDATE tags SET uses = uses + 1, day = day + {n} % 2 WHERE uses % 7 = 0 OR uses = {n} % 50",
     "DELETE FROM customers WHERE id = {n} % 100 + 1",
 )
+STEPS = {
+    "prepare": "CREATE TABLE public.orders",
+    "load": "CREATE TABLE .*_collect_[0-9a-f]{16}",
+    "index": "CREATE INDEX by_customer",
+    "compare": "CREATE TRIGGER _collect_migration_guard",
+    "cut over": "FOREIGN KEY",
+    "validate": "VALIDATE CONSTRAINT",
+    "verdict": "DROP FUNCTION",
+    "clean up": "DROP SCHEMA IF EXISTS _collect",
+}
+"""A statement of each step."""
 READY = "Ready to cut over"
 
 

@@ -6,6 +6,7 @@ from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import (
     SHOP,
     SHOP_WRITES,
+    STEPS,
     Gate,
     create_sink,
     dump_database,
@@ -16,20 +17,9 @@ from tests.node.cli.migrate.conftest import (
     run_migration,
     start_migration,
 )
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.repetitions import IS_CAMPAIGN
 
-STEPS = {
-    "prepare": "CREATE TABLE public.orders",
-    "load": "CREATE TABLE .*_collect_[0-9a-f]{16}",
-    "index": "CREATE INDEX by_customer",
-    "compare": "CREATE TRIGGER _collect_migration_guard",
-    "cut over": "FOREIGN KEY",
-    "validate": "VALIDATE CONSTRAINT",
-    "verdict": "DROP FUNCTION",
-    "clean up": "DROP SCHEMA IF EXISTS _collect",
-}
-"""A statement of each step."""
 FORUM = (
     "CREATE TABLE Topics (id int AUTO_INCREMENT PRIMARY KEY, title varchar(40), views int)",
     "CREATE TABLE tokens (code char(32) PRIMARY KEY, uses int)",
@@ -112,37 +102,17 @@ def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:
     sink = create_sink(postgresql)
     gate = Gate(sink)
     gate.close_at(STEPS["cut over"])
-    with start_migration(source, sink, "-o", "json") as migration:
+    with start_migration(source, sink, "-o", "json") as migration, connect_session(source) as session:
         migration.wait_for(gate.is_holding)
         run_psql(source, "UPDATE orders SET total = total + 1 WHERE id = 2999")
+        session.run("BEGIN")
+        [[process]] = session.run("DELETE FROM tags WHERE uses = 1 RETURNING pg_backend_pid()")
         gate.open()
-        assert list_problems(migration.read_report(1)) == ["late-write:orders"]
+        assert list_problems(migration.read_report(1)) == [f"open-transaction:{process}", "late-write:orders"]
+        session.run("ROLLBACK")
     assert "holds as of the comparison" in run_migration(source, sink, "--yes")
     gate.remove()
     assert dump_database(sink) == dump_database(source)
-
-
-@pytest.mark.parametrize("follows", [False, True] if IS_CAMPAIGN else [False], ids=lambda on: "follow" * on or "once")
-@pytest.mark.parametrize("step", STEPS if IS_CAMPAIGN else ["validate"])
-def test_the_same_command_continues_after_a_kill(postgresql_logical: str, step: str, follows: bool) -> None:
-    source = create_database(postgresql_logical, SHOP)
-    sink = create_sink(postgresql_logical)
-    gate = Gate(sink)
-    gate.close_at(STEPS[step])
-    with start_migration(source, sink, *["--follow"] * follows) as migration:
-        migration.wait_for(lambda: gate.is_holding() or "Ready to cut over" in migration.read_text())
-        if not gate.is_holding():
-            run_psql(source, SHOP_WRITES[1])
-            with start_migration(source, sink, "--cut-over"):
-                migration.wait_for(gate.is_holding)
-        has_switched = "Safe to switch" in migration.read_text()
-    gate.open()
-    if follows and not has_switched:
-        run_psql(source, ";".join(SHOP_WRITES).format(n=7))
-    assert "Safe to switch" in run_migration(source, sink, *["--cut-over"] * follows)
-    gate.remove()
-    assert dump_database(sink) == dump_database(source)
-    require_no_traces(source)
 
 
 def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: str) -> None:
@@ -170,15 +140,17 @@ def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: 
     assert dump_database(sink, "--schema-only") == structure
 
 
-def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str) -> None:
+@pytest.mark.parametrize("follows", [False, True] if IS_CAMPAIGN else [False])
+def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str, follows: bool) -> None:
     source = ScratchDatabase(mariadb)
     source.run(*FORUM, *FORUM_ROWS)
     sink = ScratchDatabase(mariadb)
     sink.run(*FORUM, "CREATE TRIGGER shout BEFORE INSERT ON posts FOR EACH ROW SET NEW.body = upper(NEW.body)")
-    with start_migration(source.url, sink.url, "--follow") as migration:
-        with run_application(source.url, FORUM_WRITES):
-            migration.wait_until_ready()
-        run_migration(source.url, sink.url, "--cut-over")
+    with start_migration(source.url, sink.url, *["--follow"] * follows) as migration:
+        if follows:
+            with run_application(source.url, FORUM_WRITES):
+                migration.wait_until_ready()
+            run_migration(source.url, sink.url, "--cut-over")
         migration.wait_for_end(0)
     for query in (*FORUM_QUERIES, "SHOW CREATE TABLE posts", "SHOW CREATE TABLE Topics"):
         assert sink.fetch_rows(query.format(topics="Topics")) == source.fetch_rows(query.format(topics="Topics"))
