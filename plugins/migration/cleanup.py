@@ -1,16 +1,19 @@
 """Removes what a migration has created in the two databases. Each function can be repeated after a crash."""
 # ruff: noqa: S608 -- the statements are constants
 
-from collections.abc import Collection
+import re
+from collections.abc import Sequence
 
+from collect_node.plugin import Permanent
 from plugins.migration.guards import remove_guards
 from plugins.migration.record import RECORD_TABLE, MigrationRecord, RecordTable, is_postgresql
 from plugins.postgresql.slot import ReplicationSlot
 from plugins.sql.database import STATE_SCHEMA, Database
+from plugins.structure.building import get_sqlstate
 
 _POSTGRESQL_OBJECTS = """
-SELECT format('DROP %s IF EXISTS %s CASCADE',
-              CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)
+SELECT format('DROP %s IF EXISTS %s', CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)
+       || CASE WHEN type IN ('table', 'view', 'materialized view') THEN ' CASCADE' ELSE '' END
 FROM (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND deptype = 'n'
         AND classid <> 'pg_default_acl'::regclass
       UNION SELECT tableoid, oid FROM pg_namespace WHERE nspname !~ '^pg_'
@@ -33,6 +36,7 @@ _MYSQL_INDEXES = f"""
 SELECT DISTINCT index_name, table_name FROM information_schema.statistics
 WHERE table_schema = database() AND index_name REGEXP {_OWN_INDEX}"""
 _OWN_PREFIX = "_collect_"
+_HAS_DEPENDENTS = "2BP01"
 
 
 async def list_drop_statements(db: Database) -> list[str]:
@@ -43,12 +47,41 @@ async def list_drop_statements(db: Database) -> list[str]:
     return [f"DROP {kind} IF EXISTS {db.quote_name(name)}" for kind, name in rows if not name.startswith(_OWN_PREFIX)]
 
 
-async def drop_objects(db: Database, statements: Collection[str]) -> None:
-    """Run statements of `list_drop_statements`."""
+async def list_created_objects(db: Database, record: MigrationRecord) -> list[str]:
+    """Return the statements that drop what the migration has created. Others may have created objects since it began."""
+    present = await list_drop_statements(db)
+    existing = {*record.existing}
+    created = {*record.created}
+    script = record.plan.format_script()
+
+    def is_planned(statement: str) -> bool:
+        name = re.findall(r"[^.\"`]+", name_dropped_object(statement).partition("(")[0])[-1]
+        is_unrecorded = not created or statement.startswith("DROP EVENT")  # events are created last
+        return is_unrecorded and re.search(rf"\b{re.escape(name)}(?!\w)", script) is not None
+
+    return [text for text in present if text in created or (text not in existing and is_planned(text))]
+
+
+def name_dropped_object(statement: str) -> str:
+    return statement.partition(" IF EXISTS ")[2].removesuffix(" CASCADE")
+
+
+async def drop_objects(db: Database, statements: Sequence[str]) -> list[str]:
+    """Run statements of `list_drop_statements`. Returns those whose objects are needed by others, and so stay."""
     if not is_postgresql(db):
         await db.execute("SET foreign_key_checks = 0")
-    for statement in statements:
-        await db.execute(statement)
+    while True:
+        refused = []
+        for statement in statements:
+            try:
+                await db.execute(statement)
+            except Permanent as error:
+                if get_sqlstate(error) != _HAS_DEPENDENTS:
+                    raise
+                refused.append(statement)
+        if len(refused) == len(statements):
+            return refused
+        statements = refused
 
 
 async def list_state_tables(db: Database) -> list[str]:

@@ -92,6 +92,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         publication: The one that the user has named; "" if the migration creates its own.
         definitions: A line for each part of the source's structure, as it was before the plan.
         existing: The statements that would drop the objects which the sink had before the migration.
+        created: The same for the objects that the step "prepare" has created.
         unloaded: The tables that the step "load" copies, by their names in the source.
         stale: The tables that differed at the last verdict. The next call loads them again.
         loads: Counts the times that the step "load" has started over.
@@ -111,6 +112,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
     plan: StructurePlan
     definitions: list[str]
     existing: list[str] = []
+    created: list[str] = []
     step: MigrationStep = "prepare"
     suspended: list[SuspendedRule] = []
     unloaded: list[str] = []

@@ -21,6 +21,7 @@ import msgspec
 from collect_node.client.child import find_command, parse_result
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangePosition
+from collect_node.plurals import format_count
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyResult
 from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments
@@ -126,10 +127,10 @@ def _explain_failure(result: CopyResult) -> str:
     if result.error and not reasons:
         reasons.append(result.error.message)
     if result.dead_letters:
-        tables = ", ".join(table.name for table in result.tables if table.dead_letters)
+        reasons += [text for text in result.warnings if " rejected: " in text]
         reasons.append(
-            f"the sink has refused {result.dead_letters:,} of the rows of {tables}; {result.dead_letters_file} has "
-            "each with its reason. Correct them in the source, or change the sink's table"
+            f"the sink has refused {format_count(result.dead_letters, 'row')}, which {result.dead_letters_file} lists; "
+            "correct them in the source, or change the sink's table"
         )
     return "\n".join(reasons) or "the copy has ended unexpectedly"
 
@@ -161,6 +162,11 @@ class MirrorProgress:
         """Wait until the sink has all tables, with the changes up to a result of `to_log_order`."""
         while not (await self.refresh() and to_log_order(self.position.log) >= wanted):
             await asyncio.sleep(POLL_SECONDS)
+
+    async def explain_refusals(self) -> str:
+        """Say which rows the sink has refused; "" if none. The child must have been stopped."""
+        result = await self._child.wait()
+        return _explain_failure(result) if result.dead_letters else ""
 
     async def _read_positions(self) -> list[ChangePosition]:
         table = (await locate_state(self._sink, self._schema)).quote_table(self._sink, POSITIONS)

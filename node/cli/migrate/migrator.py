@@ -27,6 +27,7 @@ from node.cli.migrate.planning import require_same_structure
 from node.cli.migrate.report import StepDisplay, listen_for_enter
 from node.spec.companions import Comparison
 from plugins.migration import guards
+from plugins.migration.cleanup import list_created_objects
 from plugins.migration.record import (
     ComparedTable,
     MigrationRecord,
@@ -95,6 +96,7 @@ class Migrator:
             if record.step == "prepare":
                 self._display.begin_step("Preparing the sink")
                 await self._run_phase("tables")
+                record.created = await list_created_objects(self._sink, record)
                 await self._advance("load")
             await suspend_rules(self._records, record)
             if record.step == "load":
@@ -162,8 +164,6 @@ class Migrator:
         """Return what stands against the switch."""
         names = [table.source for table in self._plan.tables]
         self._display.begin_step("Comparing all rows")
-        if not names:
-            return await self._finish_structure()
         job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
         comparer = TableComparer(build_plugins(None), self._plan.tables, self._display.count_rows)

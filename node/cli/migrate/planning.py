@@ -12,14 +12,14 @@ from collect_node.schema.losses import Loss
 from node.cli.failures import CommandError
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
 from plugins.migration.cleanup import list_drop_statements, list_state_tables
+from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.sql.database import Database
-from plugins.structure.catalog import read_catalog
-from plugins.structure.inventory import choose_schema, is_own_table
+from plugins.structure.inventory import quote_table
 from plugins.structure.plan import Finding, TablePair
 from plugins.structure.planning import plan_structure
-from plugins.table_names import ALL_SCHEMAS, matches_name
+from plugins.table_names import ALL_SCHEMAS
 
 
 async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) -> MigrationRecord:
@@ -38,13 +38,23 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         definitions=definitions,
         existing=await list_drop_statements(sink),
     )
-    record.plan.tables = [*map(_note_reserved_column, record.plan.tables)]
+    record.plan.findings += await _find_columnless_rows(source, record.plan.tables)
+    record.plan.tables = [_note_reserved_column(table) for table in record.plan.tables if table.columns]
     followed = record.followed_tables
     record.unloaded = [table.source for table in record.plan.tables if table.source not in followed]
     record.plan.findings += await _find_obstacles(endpoints, record)
     if record.follow:
         record.plan.findings += await _check_log(endpoints, record)
     return record
+
+
+async def _find_columnless_rows(source: Database, tables: Sequence[TablePair]) -> list[Finding]:
+    """A copy cannot load a table without any column."""
+    return [
+        Finding("loss", "table", table.source, "the table has rows, but no column that could be loaded")
+        for table in tables
+        if not table.columns and await source.fetch_rows(f"SELECT 1 FROM {quote_table(source, table.source)} LIMIT 1")  # noqa: S608
+    ]
 
 
 def _note_reserved_column(table: TablePair) -> TablePair:
@@ -55,6 +65,9 @@ def _note_reserved_column(table: TablePair) -> TablePair:
 
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
     findings = await find_foreign_triggers(endpoints.sink, record.plan)
+    if not record.plan.tables:
+        message = "the source has no table that would be loaded"
+        findings.append(Finding("obstacle", "no-tables", "", message, "check its name, and the user's privileges"))
     if tables := await list_state_tables(endpoints.sink):
         message = f"`collect copy` or a task has written to the sink, which has its table {tables[0]}"
         remedy = "migrate into a new database, since a copy has no indexes, defaults or foreign keys"
@@ -90,24 +103,6 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
     finally:
         await source.shutdown()
     return findings + [Finding("note", "follow", "", text) for text in preview.warnings]
-
-
-async def describe_structure(db: Database, exclude: Sequence[str]) -> list[str]:
-    """Return a line for each column and object of a source. The lines change with its schema, not with its rows."""
-    definitions = await db.read_definitions(choose_schema(db), None)
-    parts = [
-        (table, f"column {table}.{column.name} {column.native[1] if column.native else ''}")
-        for table, columns in definitions.columns.items()
-        for column in columns
-    ]
-    parts += [(table, f"{kind} {table} {columns}") for kind, table, columns in definitions.objects]
-    if db.name != "SQLite":
-        parts += [(entry.table, f"{entry.kind} {entry.subject} {entry.definition}") for entry in await read_catalog(db)]
-    return sorted(
-        line.strip()
-        for table, line in parts
-        if not (is_own_table(table) or (table and any(matches_name(pattern, table) for pattern in exclude)))
-    )
 
 
 async def require_same_structure(db: Database, record: MigrationRecord) -> None:

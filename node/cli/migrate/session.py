@@ -250,12 +250,9 @@ class MigrationSession:
     async def _give_up(self, record: MigrationRecord, engine: CopyEngine) -> None:
         """Drop what the migration has created, or else a later one would take its tables for the application's."""
         sink = self._records.db
-        created = []
-        if record.plan.route != "prepared":
-            created = [text for text in await cleanup.list_drop_statements(sink) if text not in record.existing]
-        if created:
-            effect = "giving up would drop all that was created in the sink since the migration began"
-            names = tuple(text.partition(" IF EXISTS ")[2].removesuffix(" CASCADE") for text in created)
+        if created := await cleanup.list_created_objects(sink, record):
+            effect = "giving up would drop what the migration has created in the sink"
+            names = tuple(map(cleanup.name_dropped_object, created))
             confirm_losses([Loss(effect=effect, tables=names)], yes=self._arguments.yes)
         record.step = "giving up"
         await self._records.write_record(record)
@@ -263,7 +260,9 @@ class MigrationSession:
         if record.plan.route == "prepared":
             await restore_rules(sink, record)
             self.report.problems = await validate_rules(sink, record)
-        await cleanup.drop_objects(sink, created)
+        await cleanup.remove_state_tables(self._records)  # a staging table may use the created types
+        for statement in await cleanup.drop_objects(sink, created):
+            print_event(f"{cleanup.name_dropped_object(statement)} stays, because objects of others need it.")
         await self._remove_traces(record, engine)
         self.report.verdict = "given up"
         self._print_verdict()
