@@ -48,7 +48,7 @@ async def list_drop_statements(db: Database) -> list[str]:
 
 
 async def list_created_objects(db: Database, record: MigrationRecord) -> list[str]:
-    """Return the statements that drop what the migration has created. Others may have created objects since it began."""
+    """Return the statements that drop what the migration has created. Others may have added objects too."""
     present = await list_drop_statements(db)
     existing = {*record.existing}
     created = {*record.created}

@@ -67,7 +67,8 @@ class MigrationReport(msgspec.Struct, kw_only=True):
 class SuspendedRule(msgspec.Struct, frozen=True, kw_only=True):
     """A foreign key, trigger or rule of the sink, with the statements that take it away and bring it back.
 
-    `validate`: checks the rows after `restore`. `sql_mode`: that of a MySQL trigger.
+    `validate`: checks the rows after `restore`. `sql_mode`: that of a MySQL trigger. `index`: the index on the
+    columns of a MySQL foreign key.
     """
 
     kind: str
@@ -77,6 +78,7 @@ class SuspendedRule(msgspec.Struct, frozen=True, kw_only=True):
     restore: str
     validate: str = ""
     sql_mode: str | None = None
+    index: str = ""
 
     @property
     def identity(self) -> tuple[str, str, str]:

@@ -8,6 +8,7 @@ For the time of the load, tables and columns also get the source's spelling of t
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import re
 from collections.abc import Sequence
 
 from collect_node.plugin import Permanent
@@ -100,6 +101,9 @@ async def restore_rules(db: Database, record: MigrationRecord) -> None:
                 await db.execute(rule.restore)
             else:
                 await _restore_mysql_rule(db, rule)
+        for rule in record.suspended:
+            if rule.index:
+                await _restore_index_name(db, rule)
 
 
 async def validate_rules(db: Database, record: MigrationRecord) -> list[Finding]:
@@ -168,7 +172,10 @@ async def _list_mysql_keys(db: Database, tables: set[str]) -> list[SuspendedRule
         if len(clauses) != 1:
             problem = f"the foreign key {name} of table {table} cannot be saved"
             raise Permanent(f"{db.label}: {problem}; drop it, and add it after the migration", code="query")
+        columns = clauses[0].removeprefix(start).partition(" REFERENCES ")[0]
+        indexes = re.findall(rf"^  KEY `(.*)` {re.escape(columns)},?$", text, re.MULTILINE)
         rule = SuspendedRule(
+            index=next(iter(indexes), "").replace("``", "`"),
             kind="foreign-key",
             table=table,
             name=name,
@@ -202,6 +209,14 @@ async def _list_mysql_triggers(db: Database, tables: set[str]) -> list[Suspended
             SuspendedRule(kind="trigger", table=table, name=name, suspend=drop, restore=text, sql_mode=sql_mode)
         )
     return rules
+
+
+async def _restore_index_name(db: Database, rule: SuspendedRule) -> None:
+    """If MySQL has created an index for a foreign key, adding the key again gives the index the key's name."""
+    table = db.quote_name(rule.table)
+    names = {row[2] for row in await db.fetch_rows(f"SHOW INDEX FROM {table}")}
+    if rule.name in names and rule.index not in names:
+        await db.execute(f"ALTER TABLE {table} RENAME INDEX {db.quote_name(rule.name)} TO {db.quote_name(rule.index)}")
 
 
 async def _restore_mysql_rule(db: Database, rule: SuspendedRule) -> None:

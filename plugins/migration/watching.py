@@ -5,6 +5,7 @@
 """
 
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from collect_node.plugin.changes import CHANGE, ChangePosition, TableState
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import CatalogChange, Change, Commit, LogSource
+from plugins.migration.record import is_postgresql
 from plugins.mysql.position import BinlogPosition
 from plugins.sql.database import Database, TableName
 
@@ -71,6 +73,7 @@ class LogWatch:
 
     Attributes:
         changes: What has changed. The caller may replace it between two calls of `drain`.
+        logged_tables: All tables of which the log has had a change.
         last_change: A result of `to_log_order`. A copy that has reached it has all changes so far.
 
     """
@@ -86,6 +89,7 @@ class LogWatch:
         self._has_uncommitted = False
         self._needs_catalog = False
         self._confirms = True
+        self.logged_tables = set[str]()
         self.changes = ChangedRows()
 
     async def start(self, context: CollectContext, position: ChangePosition | None = None) -> None:
@@ -143,6 +147,7 @@ class LogWatch:
                 self._needs_catalog = True
             elif event.table in self._tables:
                 self._has_uncommitted = True
+                self.logged_tables.add(event.table)
                 if isinstance(event, Change) and (row := _identify_changed_row(event)):
                     self.changes.add_row(event.table, row)
                 else:
@@ -175,6 +180,16 @@ def _identify_changed_row(change: Change) -> ChangedRow | None:
     if isinstance(record, Rejected) or not key or not all(name in record for name in key):
         return None
     return ChangedRow({name: to_json_value(record[name]) for name in key}, record[CHANGE] != "delete")
+
+
+async def read_update_times(db: Database) -> dict[str, str]:
+    """Read when each table of MySQL was last written, to the second. That includes writes that the log lacks."""
+    if is_postgresql(db):
+        return {}
+    with contextlib.suppress(Permanent):  # only MySQL 8 caches the times
+        await db.execute("SET information_schema_stats_expiry = 0")
+    statement = "SELECT table_name, concat(update_time) FROM information_schema.tables WHERE table_schema = database()"
+    return dict(map(tuple, await db.fetch_rows(statement)))
 
 
 class ChecksumWatch:

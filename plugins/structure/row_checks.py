@@ -12,6 +12,7 @@ from plugins.structure.inventory import Inventory, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, Severity
 
 TESTS_PER_STATEMENT = 500
+_BYTES_AND_TEXT = "one database has bytes in this column and the other text, which a copy would convert as Base64"
 
 
 class _Test(NamedTuple):
@@ -41,7 +42,12 @@ async def check_values(
     tests = [test for column, target in targets for test in _list_general_tests(source, column, target)]
     if isinstance(sink, Postgresql) and not isinstance(source, Postgresql):
         tests += [test for column, target in targets for test in _list_postgresql_tests(source, column, target)]
-    findings = []
+    findings = [
+        Finding("obstacle", "bytes", f"{table}.{column.name}", _BYTES_AND_TEXT, "change the type of either column")
+        for column, target in targets
+        if {column.value_type.kind, target.type.kind} in ({"binary", "text"}, {"binary", "json"})
+        and not column.inferred
+    ]
     for start in range(0, len(tests), TESTS_PER_STATEMENT):
         chosen = tests[start : start + TESTS_PER_STATEMENT]
         counts = ", ".join(f"count(CASE WHEN {test.condition} THEN 1 END)" for test in chosen)

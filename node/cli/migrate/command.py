@@ -48,7 +48,7 @@ def migrate_database(
         raise UsageError(f"{' and '.join(given)} cannot be combined; leave out one of them")
     if script and not dry_run:
         raise UsageError("--script needs --dry-run")
-    if publication and not follow:
+    if publication and not (follow or cut_over or give_up):
         raise UsageError("--publication needs --follow")
     from node.cli.migrate.endpoints import MigrationArguments
     from node.cli.migrate.session import run_migration

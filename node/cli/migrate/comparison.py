@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping
 
-from collect_node.plugin import Permanent, Record
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Permanent, Record
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plurals import format_count
 from node.cli.failures import format_json
@@ -19,6 +21,7 @@ from plugins.structure.plan import Finding, TablePair
 CONCURRENT_TABLES = 4
 """Each has a connection to the source and one to the sink."""
 SHOWN_ROWS = 3
+UUID_DIGITS = 32
 RELOAD_REMEDY = "the same command loads the table again"
 
 
@@ -92,11 +95,25 @@ class TableComparer:
             column, _, change = text.rpartition(": ")
             kind = "zero-date" if change.endswith("as null") and rows.copy.nulled_values == ("zero date",) else "value"
             self._add_caveat(kind, f"{name}.{column}".removesuffix("."), change)
+        if result.differences and rows.key:
+            fields = (await rows.source.describe_stream(name)).schema.index_fields()
+            result.differences = [replace(row, key=_spell_source_key(row.key, fields)) for row in result.differences]
         return result
 
     def _add_caveat(self, kind: str, subject: str, message: str) -> None:
         finding = Finding("loss", kind, subject, message)
         self.caveats[finding.name] = finding
+
+
+def _spell_source_key(key: Record, fields: Mapping[str, Field]) -> Record:
+    """Return a key as the source and its log have it. Text is compared as the type that it has in the sink."""
+    spelled = dict(key)
+    for name, value in key.items():
+        kind = fields[name].type
+        if kind.kind == "text" and value is not None:
+            is_short_uuid = kind.length == UUID_DIGITS and len(str(value)) > UUID_DIGITS
+            spelled[name] = str(value).replace("-", "") if is_short_uuid else str(value)
+    return spelled
 
 
 def report_difference(table: str, result: ComparisonResult) -> Finding:

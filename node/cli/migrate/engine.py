@@ -26,6 +26,7 @@ from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyRes
 from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments
 from node.cli.failures import CommandError
+from node.cli.migrate.report import print_event
 from plugins.migration.watching import to_log_order
 from plugins.postgresql.slot import NOT_YET_PUBLISHED
 from plugins.sql.database import Database
@@ -41,11 +42,21 @@ class CopyChild:
     def __init__(self, process: asyncio.subprocess.Process, output: Any, errors: Any) -> None:
         self._process = process
         self._files = (output, errors)
+        self._shown_bytes = 0
         self.started_at = time.time()
 
     @property
     def has_ended(self) -> bool:
         return self._process.returncode is not None
+
+    def show_retries(self) -> None:
+        """Pass on the errors after which it tries again. A change stream never gives up."""
+        data = os.pread(self._files[1].fileno(), 1 << 20, self._shown_bytes)
+        lines = data[: data.rfind(b"\n") + 1]
+        self._shown_bytes += len(lines)
+        for line in lines.decode(errors="replace").splitlines():
+            if line.startswith("retrying: "):
+                print_event(line)
 
     async def wait(self) -> CopyResult:
         code = await self._process.wait()
@@ -132,7 +143,8 @@ def _explain_failure(result: CopyResult) -> str:
             f"the sink has refused {format_count(result.dead_letters, 'row')}, which {result.dead_letters_file} lists; "
             "correct them in the source, or change the sink's table"
         )
-    return "\n".join(reasons) or "the copy has ended unexpectedly"
+    text = "\n".join(reasons) or "the copy has ended unexpectedly"
+    return text.replace("repeat the command with --full-refresh", "give the migration up, and begin again")
 
 
 class MirrorProgress:
@@ -146,15 +158,14 @@ class MirrorProgress:
 
     async def refresh(self) -> bool:
         """Check whether all tables are loaded. Raises CommandError if the child has ended, or has stopped a table."""
+        self._child.show_retries()
         if self._child.has_ended:
             raise CommandError(_explain_failure(await self._child.wait()))
         positions = [position for position in await self._read_positions() if position.at >= self._child.started_at]
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
         reasons = {name: state.reason.partition("; the task then")[0] for name, state in tables.items() if state.status}
-        if stopped := [
-            f"table {name}: {why}" for name, why in reasons.items() if not why.startswith(NOT_YET_PUBLISHED)
-        ]:
+        if stopped := [f"table {name}: {why}" for name, why in reasons.items() if NOT_YET_PUBLISHED not in why]:
             raise CommandError("\n".join(stopped))
         return bool(tables) and all(state.live and not (state.load or state.status) for state in tables.values())
 

@@ -19,12 +19,13 @@ from collect_node.plugin import CollectError, Permanent
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
 from node.cli.diff.addresses import open_companion
+from node.cli.failures import CommandError
 from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
 from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
 from node.cli.migrate.endpoints import Endpoints
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress
 from node.cli.migrate.planning import require_same_structure
-from node.cli.migrate.report import StepDisplay, listen_for_enter
+from node.cli.migrate.report import StepDisplay, listen_for_enter, print_event
 from node.spec.companions import Comparison
 from plugins.migration import guards
 from plugins.migration.cleanup import list_created_objects
@@ -37,7 +38,7 @@ from plugins.migration.record import (
     is_postgresql,
 )
 from plugins.migration.suspension import locate_loaded_table, restore_rules, suspend_rules, validate_rules
-from plugins.migration.watching import ChangedRows, ChecksumWatch, LogWatch
+from plugins.migration.watching import ChangedRows, ChecksumWatch, LogWatch, read_update_times
 from plugins.structure.building import run_phase
 from plugins.structure.checking import check_structure
 from plugins.structure.inventory import choose_schema, quote_table
@@ -134,8 +135,12 @@ class Migrator:
             record.unloaded = []
             await self._records.write_record(record)
         if followed:
-            async with self._follow_log():
+            async with self._follow_log() as mirror:
                 pass  # building an index would hold up the changes, so they wait in the log
+            if refusals := await mirror.explain_refusals():
+                record.loads += 1
+                await self._records.write_record(record)
+                raise CommandError(refusals)
 
     @contextlib.asynccontextmanager
     async def _follow_log(self) -> AsyncIterator[MirrorProgress]:
@@ -193,7 +198,9 @@ class Migrator:
         async with contextlib.AsyncExitStack() as following:
             if record.followed_tables:
                 watch = await self._start_watch(stack)
+                update_times = await read_update_times(self._source)
                 mirror = await following.enter_async_context(self._follow_log())
+                stack.push_async_callback(_print_refusals, mirror)
                 pending = PendingRows(comparer, watch, mirror)
                 await pending.compare_all(record.followed_tables)
             if problems := await self._wait_for_cutover(pending):
@@ -201,6 +208,9 @@ class Migrator:
             self._display.begin_step("Cutting over")
             if pending is not None:
                 changes = await pending.take_last_changes()
+                for name, _ in (await read_update_times(self._source)).items() - update_times.items():
+                    if name in record.followed_tables and name not in watch.logged_tables:
+                        changes.add_table(name)  # a session may have turned its log off
         await require_same_structure(self._source, record)
         if outdated := outdated | await self._source_checksums.take_changed_tables():
             self._engine.remove_state("cutover")
@@ -336,6 +346,11 @@ class Migrator:
         record.report = replace(report, verdict="not safe to switch" if problems else "safe to switch")
         await self._records.write_record(record)
         report.verdict = record.report.verdict
+
+
+async def _print_refusals(mirror: MirrorProgress) -> None:
+    if refusals := await mirror.explain_refusals():
+        print_event(refusals)
 
 
 def validates_later(record: MigrationRecord) -> bool:

@@ -16,7 +16,7 @@ from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.sql.database import Database
-from plugins.structure.inventory import quote_table
+from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import Finding, TablePair
 from plugins.structure.planning import plan_structure
 from plugins.table_names import ALL_SCHEMAS
@@ -39,7 +39,9 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         existing=await list_drop_statements(sink),
     )
     record.plan.findings += await _find_columnless_rows(source, record.plan.tables)
-    record.plan.tables = [_note_reserved_column(table) for table in record.plan.tables if table.columns]
+    record.plan.tables = [table for table in record.plan.tables if table.columns]
+    if record.follow:
+        record.plan.tables = [await _note_log_gap(source, table) for table in record.plan.tables]
     followed = record.followed_tables
     record.unloaded = [table.source for table in record.plan.tables if table.source not in followed]
     record.plan.findings += await _find_obstacles(endpoints, record)
@@ -57,10 +59,15 @@ async def _find_columnless_rows(source: Database, tables: Sequence[TablePair]) -
     ]
 
 
-def _note_reserved_column(table: TablePair) -> TablePair:
-    """A change stream refuses a table with a column that is named like one of its own fields."""
-    taken = [name for name in CHANGE_FIELDS if name in (*table.columns, *table.skipped_columns)]
-    return replace(table, log_gap=f"a change stream cannot carry its column {taken[0]}") if taken else table
+async def _note_log_gap(source: Database, table: TablePair) -> TablePair:
+    """Mark a table that is in the log, but that a mirror cannot follow."""
+    if taken := [name for name in CHANGE_FIELDS if name in (*table.columns, *table.skipped_columns)]:
+        return replace(table, log_gap=f"a change stream cannot carry its column {taken[0]}")
+    if generated := (await source.read_write_rules(choose_schema(source), table.source)).generated:
+        described = await source.describe_table(choose_schema(source), table.source)
+        if described is None or not described.key or not generated.isdisjoint(described.key):
+            return replace(table, log_gap="its rows are identified by a generated column")
+    return table
 
 
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:

@@ -84,6 +84,15 @@ def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) 
     assert run_psql(sink, "INSERT INTO members (settings) VALUES ('1') RETURNING id, settings") == ["6|"]
 
 
+def test_what_cannot_be_proven_is_an_obstacle(postgresql: str) -> None:
+    source = create_database(postgresql, "CREATE TABLE files (name bytea, content text)")
+    sink = create_sink(postgresql, "CREATE TABLE files (name text, content bytea)")
+    report = read_report(source, sink, "--accept", "*", code=1)
+    assert list_problems(report) == ["bytes:files.name", "bytes:files.content"]
+    assert "no-tables" in list_problems(read_report(create_database(postgresql), sink, code=1))
+    run_migration(source, source.replace("127.0.0.1", "localhost"), "--yes", code=2)
+
+
 def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
     source = create_old_club()
     sink = create_sink(postgresql, NEW_CLUB)
@@ -103,14 +112,16 @@ def test_a_change_of_the_schema_stops_it_and_giving_up_leaves_nothing(postgresql
     source = create_database(postgresql_logical, SHOP)
     sink = create_sink(postgresql_logical, "CREATE TABLE others (id int); INSERT INTO others VALUES (1)")
     before = dump_database(sink)
-    run_migration(source, source.replace("127.0.0.1", "localhost"), "--yes", code=2)
     with start_migration(source, sink, "--follow") as migration:
         migration.wait_until_ready()
-        run_psql(source, "CREATE INDEX by_total ON orders (total); UPDATE orders SET total = 1 WHERE id = 1")
+        assert "another `collect migrate`" in run_migration(source, sink, "--follow", code=1)
+        run_psql(source, "CREATE OR REPLACE VIEW totals AS SELECT sum(twice) FROM orders")
+        run_psql(sink, "CREATE TABLE total (id int)")
         run_migration(source, sink, "--cut-over", code=1)
         assert "schema of the source has changed" in migration.wait_for_end(1)
     assert "--yes" in run_migration(source, sink, "--give-up", code=2)
     run_migration(source, sink, "--give-up", "--yes")
+    run_psql(sink, "DROP TABLE total")
     assert dump_database(sink) == before
     assert run_psql(source, "TABLE pg_publication") == []
     require_no_traces(source)

@@ -24,7 +24,7 @@ FORUM = (
     "CREATE TABLE Topics (id int AUTO_INCREMENT PRIMARY KEY, title varchar(40), views int)",
     "CREATE TABLE tokens (code char(32) PRIMARY KEY, uses int)",
     """CREATE TABLE posts (id int AUTO_INCREMENT PRIMARY KEY, topic int, body text,
-    CONSTRAINT about FOREIGN KEY (topic) REFERENCES Topics (id) ON DELETE CASCADE)""",
+    FOREIGN KEY (topic) REFERENCES Topics (id) ON DELETE CASCADE)""",
 )
 FORUM_ROWS = (
     "INSERT INTO Topics SELECT seq, md5(seq), 0 FROM seq_1_to_300",
