@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import IO, Any
 
 import msgspec
 
@@ -39,10 +39,11 @@ POLL_SECONDS = 0.05
 class CopyChild:
     """One running `collect copy`."""
 
-    def __init__(self, process: asyncio.subprocess.Process, output: Any, errors: Any) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, output: IO[bytes], errors: IO[bytes]) -> None:
         self._process = process
         self._files = (output, errors)
         self._shown_bytes = 0
+        self._result: CopyResult | None = None
         self.started_at = time.time()
 
     @property
@@ -59,10 +60,12 @@ class CopyChild:
                 print_event(line)
 
     async def wait(self) -> CopyResult:
-        code = await self._process.wait()
-        for file in self._files:
-            file.seek(0)
-        return parse_result(self._files[0].read(), self._files[1].read(), code)
+        if self._result is None:
+            code = await self._process.wait()
+            for file in self._files:
+                file.seek(0)
+            self._result = parse_result(self._files[0].read(), self._files[1].read(), code)
+        return self._result
 
     async def stop(self) -> None:
         """Let it commit and end, or kill it if it hangs."""
@@ -74,7 +77,7 @@ class CopyChild:
         except TimeoutError:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
-            await self._process.wait()
+        await self.wait()
 
 
 class CopyEngine:
