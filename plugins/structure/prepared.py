@@ -17,6 +17,9 @@ from plugins.structure.row_checks import Reference, check_values, find_orphans
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
 
+_SPELLINGS = {"boolean": "true", "datetime": "2024-03-31T02:30:00", "timestamp": "2024-03-31T02:30:00Z"}
+"""The kinds that a copy writes as another text than the source does."""
+
 
 def match_names(names: Collection[str], others: Collection[str]) -> dict[str, str]:
     """Pair equal names, and then those that differ only in case, unless either side has two such names."""
@@ -88,6 +91,11 @@ async def _pair_table(
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
     targets = [(own[column], partner.columns[other].field) for column, other in pair.columns.items()]
     plan.findings += await check_values(source, sink, name, targets)
+    for described, target in targets:
+        if target.type.kind == "text" and (example := _SPELLINGS.get(described.value_type.kind)):
+            message = f"the sink's column is text, and gets values that are spelled like {example}"
+            remedy = "change the type of either column"
+            plan.findings.append(Finding("loss", "type", f"{name}.{described.name}", message, remedy))
 
 
 async def _refresh_views(sink: Database, plan: StructurePlan) -> None:

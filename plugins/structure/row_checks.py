@@ -71,6 +71,17 @@ def _list_general_tests(source: Database, column: Column, target: Field) -> Iter
     if column.nullable and not target.nullable:
         condition = f"{column.quoted} {source.null_test}"
         yield _Test(column.name, condition, "obstacle", "null", "NULL, which the sink's column refuses")
+    charset = column.declaration.rpartition(" COLLATE ")[2].partition("_")[0]
+    if (
+        isinstance(source, Mysql)
+        and " COLLATE " in column.declaration
+        and not charset.startswith(("utf", "ucs2", "latin1", "binary"))
+    ):  # these map all bytes
+        returned = f"CONVERT(CONVERT({column.quoted} USING utf8mb4) USING {charset})"
+        condition = f"CAST({returned} AS BINARY) <> CAST({column.quoted} AS BINARY)"
+        problem = f"bytes that Unicode has no exact character for in {charset}"
+        remedy = "give the column the character set that its bytes really have, or accept that they change"
+        yield _Test(column.name, condition, "loss", "characters", problem, remedy)
     limit = target.type.length
     if limit and column.value_type.kind == target.type.kind == "text" and (column.value_type.length or 2**32) > limit:
         text = f"{column.quoted}::text" if isinstance(source, Postgresql) else column.quoted

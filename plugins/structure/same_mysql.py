@@ -15,6 +15,7 @@ from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import ParsedTable, parse_table
 from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, SequencePair, StructurePlan
 from plugins.structure.programs import Program, find_hidden_objects, read_programs
+from plugins.structure.row_checks import check_values
 from plugins.structure.sequences import read_table_counters
 from plugins.structure.tokens import split_tokens, walk_tokens
 
@@ -42,6 +43,8 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
         planner.add_sequence(name, (await source.show_create("SEQUENCE", name))["Create Table"])
     for name in inventory.tables:
         await planner.add_table(name)
+        columns = inventory.tables[name].columns.values()
+        planner.plan.findings += await check_values(source, sink, name, [(each, each.field) for each in columns])
     await planner.add_programs(await read_programs(source, inventory))
     plan = planner.plan
     counted = await read_table_counters(source)

@@ -91,10 +91,12 @@ async def test_mysql_takes_the_checks_of_mariadb(mariadb: str, mysql8: str) -> N
         mysql8,
         """CREATE TABLE a (props json, n int CHECK (n > 0), CHECK (n < 9)); CREATE TABLE b (n int, CHECK (n < 9));
         CREATE VIEW elsewhere AS SELECT 1 FROM mysql.user; CREATE VIEW broken AS SELECT n FROM b;
-        CREATE OR REPLACE TABLE b (m int, CHECK (m < 9))""",
+        CREATE OR REPLACE TABLE b (m int, CHECK (m < 9));
+        CREATE TABLE c (bad char(1) CHARSET cp1250, good char(1) CHARSET cp1250) SELECT x'81' AS bad, x'e9' AS good""",
     )
     await move.make_plan()
-    assert (move.list_names("obstacle"), move.list_names("loss")) == ([], ["view:broken", "view:elsewhere"])
+    assert move.list_names("obstacle") == []
+    assert move.list_names("loss") == ["characters:c.bad", "view:broken", "view:elsewhere"]
     await move.build()
     assert await move.check() == []
     sink.run("ALTER TABLE a DROP CHECK a_chk_2")
