@@ -138,7 +138,7 @@ class _SchemaWriter:
                 "a trigger does the work of ON UPDATE for {}",
                 "",
             ),
-            "index-names": (self.renamed, "indexes whose names were taken have new ones: {}", ""),
+            "index-names": (self.renamed, "indexes whose names were taken or too long have new ones: {}", ""),
         }
         for kind, (examples, text, advice) in listed.items():
             more = f" and {len(examples) - MAX_NAMES} more" if len(examples) > MAX_NAMES else ""
@@ -366,7 +366,8 @@ class _TableWriter:
 
     def _create_index(self, index: ParsedIndex, label: str, body: str) -> None:
         writer = self._writer
-        name = writer.choose_name(index.name, f"{self._table.name}_{label}")
+        shortened = index.name.encode()[: writer.sink.max_name_bytes].decode(errors="ignore")
+        name = writer.choose_name(shortened, f"{self._table.name}_{label}")
         if index.name not in ("", name):
             writer.renamed.append(name)
         unique = "" if index.kind == "plain" else "UNIQUE "

@@ -162,7 +162,7 @@ def test_wordpress_moves_to_another_mysql(workshop: Workshop, tmp_path: Path) ->
         ("cacti", ["zero-date:*", "function:NOAUTOCREATENEEDED"]),
         ("wordpress", ["zero-date:*"]),
         ("wagtail_on_my", ["index:wagtailsearch_indexentry.fulltext_*"]),
-        ("wagtail_on_file", ["virtual-table:*", "trigger:wagtailsearch_*"]),
+        ("wagtail_on_file", ["virtual-table:wagtailsearch_indexentry_fts", "trigger:*"]),
         ("proj", ["view:*", "trigger:*"]),
         ("geopackage", ["virtual-table:*", "trigger:*"]),
     ],

@@ -12,7 +12,8 @@ async def test_one_plan_names_every_misfit(mariadb: str, postgresql: str) -> Non
         source.url,
         r"""
         SET sql_mode = 'ALLOW_INVALID_DATES';
-        CREATE TABLE Teams (Id int AUTO_INCREMENT PRIMARY KEY, code varchar(9), gone int, open bool) AUTO_INCREMENT = 70;
+        CREATE TABLE Teams (Id int AUTO_INCREMENT PRIMARY KEY, code varchar(9), gone int, open bool)
+          AUTO_INCREMENT = 70;
         CREATE TABLE players (id int PRIMARY KEY, team int, code varchar(9), born date, seen datetime, paid date,
                               bio text CHARSET utf16, props text, harmless text, nick text, age int);
         CREATE TABLE search (id int);
