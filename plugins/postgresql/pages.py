@@ -1,7 +1,6 @@
 """Reads the result of a SELECT through COPY, and leaves its rows undecoded; see `plugins.sql.text_rows`."""
 
 import asyncio
-import contextlib
 import io
 from collections.abc import Sequence
 from typing import Any
@@ -12,10 +11,6 @@ from plugins.sql.text_rows import TextRows, split_lines
 MIN_READ_BYTES = 64 << 10
 READ_PAUSE = 0.002
 """After a smaller read, wait this many seconds. A wake-up for each 8 kB from the server took 40 % of the CPU."""
-
-
-class _PageFull(Exception):
-    """Makes the driver cancel the COPY."""
 
 
 async def copy_page(
@@ -30,12 +25,20 @@ async def copy_page(
         lines.extend(io.BytesIO(rows))  # the driver passes on whole rows only
         size += len(rows)
         if size >= max_bytes:
-            raise _PageFull
-        if len(rows) < MIN_READ_BYTES < size:
+            # After an exception from here, the driver would wait for ever if these rows were the last ones. A task that
+            # cancels itself is interrupted only if it goes on to wait for more rows.
+            copying.cancel()
+        elif len(rows) < MIN_READ_BYTES < size:
             await asyncio.sleep(READ_PAUSE)
 
-    with contextlib.suppress(_PageFull):
-        await connection.copy_from_query(_interpolate_values(statement, values), output=append_rows, format="text")
+    query = _interpolate_values(statement, values)
+    copying = asyncio.create_task(connection.copy_from_query(query, output=append_rows, format="text"))
+    try:
+        await copying
+    except asyncio.CancelledError:
+        caller = asyncio.current_task()
+        if size < max_bytes or (caller and caller.cancelling()):
+            raise
     if size < max_bytes:
         return RowPage(TextRows(lines, kinds))
     parts, _ = split_lines(lines, len(lines), max_bytes)  # so a page does not depend on how the network has cut it
