@@ -6,12 +6,15 @@ for several tables must match in one of them (see `shared_names`), and from then
 
 A task that masks or drops a field cannot tell a renamed or copied column from a harmless one. So the first run records
 the tables and the columns that reach the sinks, and later runs leave out all others until the user accepts them. The
-mesh keeps this record (`BoundNames`) when the task is edited or refreshed.
+mesh keeps this record (`BoundNames`) when the task is edited or refreshed. Only a log tells of two columns that have
+swapped their names. Without one, the record also has the order of the hidden columns and their neighbours, as names
+such as "id before email", and the table stops if one is reversed.
 
 Invariant: while a task hides a field, a table or a column reaches its sinks only if the first run has found it, the
 task names it, or the user has accepted it.
 """
 
+import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -103,6 +106,9 @@ class StreamNames:
         self.named.update(names.outputs)
         self.evolves = self.evolves or names.accepts_new_fields
 
+    def is_hidden(self, column: str) -> bool:
+        return column in self.hidden or (self.hides_unnamed and column not in self.named)
+
     def _add_hiding_step(self, table: PluginTable, names: TransformNames) -> None:
         hidden = {name for option, name in names.uses if option in ("mask", "drop")}
         self.hiding_steps.append(table)
@@ -187,6 +193,7 @@ class NameBinder:
         self._streams: dict[str, StreamNames] = {}
         self._sampled: set[tuple[str, FieldUse]] = set()
         self._first_loads: dict[str, str] = {}
+        self._checked_orders: set[tuple[str, ...]] = set()
         self._alerts: list[str] = []
         self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
         self.hides = bool(self.transforms) and any(names.hides for names in self.transforms)
@@ -349,7 +356,7 @@ class NameBinder:
                     return f"it may have been replaced by the table {other}, which has other transforms"
         for old, new in renames.columns:
             was_held = old not in self._list_known_fields(stream)
-            if new in exposed and (was_held or old in names.hidden or (names.hides_unnamed and old not in names.named)):
+            if new in exposed and (was_held or names.is_hidden(old)):
                 return f"column {old}, which the task hides, was renamed to {new}"
         return ""
 
@@ -368,6 +375,7 @@ class NameBinder:
         is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.letters
         if is_combined and stream and not self.admit_table(stream, is_first_look=True):
             return replace(result, records=[], schema=Schema())
+        self._check_column_order(stream, source.schema)
         known = self._list_known_fields(stream)
         fields = [name for name in list_batch_fields(result) if name not in known]
         if self._is_learning(stream, source) or not self._holds_columns(stream):
@@ -377,6 +385,27 @@ class NameBinder:
         self._record_columns(stream, [name for name in fields if name in named])
         new = [name for name in fields if name not in named]
         return self._remove_new_fields(stream, result, new) if new else result
+
+    def _check_column_order(self, stream: str, schema: Schema) -> None:
+        """Raise Permanent if a hidden and a copied column of a table have changed places since an earlier run."""
+        source = self._source
+        has_order = source.reads_tables and source.declares_fields and not source.captures_changes
+        columns = [field.name for field in schema.fields]
+        if not (has_order and self._holds_columns(stream)) or (stream, *columns) in self._checked_orders:
+            return
+        known = self._list_known_fields(stream)
+        hidden = {*filter(self.describe_stream(stream).is_hidden, columns)}
+        pairs = [pair for pair in itertools.combinations(columns, 2) if len(hidden.intersection(pair)) == 1]
+        if moved := [order for pair in pairs if (order := _find_new_order(*pair, known))]:
+            table = f"the table {stream!r}" if stream else "the table"
+            text = f"{table} now has {_format_names(moved)}, so a hidden and a copied column may have swapped names"
+            self._report_held({stream: moved[:MAX_NEW_FIELDS]}, text, "check the source")
+            raise Permanent(f"{text}; mask the right one, and run `{self._accept_command}`", code="schema")
+        for first, second in itertools.pairwise(columns):
+            is_recorded = _name_order(first, second) in known or _name_order(second, first) in known
+            if (first in hidden) != (second in hidden) and not is_recorded:
+                self._record_columns(stream, [_name_order(first, second)])
+        self._checked_orders.add((stream, *columns))
 
     def _holds_columns(self, stream: str) -> bool:
         return self.hides and not self.describe_stream(stream).evolves
@@ -458,6 +487,23 @@ class NameBinder:
         known = self._list_known_fields(stream)
         if is_sealed and known != _MARKERS and self._holds_columns(stream):
             yield from (name for name in record if name not in known and name not in self.describe_stream(stream).named)
+
+
+def _name_order(first: str, second: str, changes: int = 0) -> str:
+    return f"{first} before {second}" + (f" (change {changes})" if changes else "")
+
+
+def _find_new_order(first: str, second: str, known: Collection[str]) -> str:
+    """Return the name under which the user accepts this order, if the last known one is the reverse; otherwise "".
+
+    Known names are never removed, so each change of a pair has a number of its own.
+    """
+    changes = 0
+    is_reversed = False
+    while _name_order(first, second, changes) in known or _name_order(second, first, changes) in known:
+        is_reversed = _name_order(first, second, changes) not in known
+        changes += 1
+    return _name_order(first, second, changes) if is_reversed else ""
 
 
 def _stays_visible(name: str, steps: Sequence[_Step]) -> bool:

@@ -239,6 +239,29 @@ def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> No
     assert origin.select("email, backup") == [("***", f"{SECRET}-1"), ("***", f"{SECRET}-2")]
 
 
+@for_kinds("sqlite")
+@pytest.mark.parametrize("step", [MASK, {"plugin": "fields", "keep": ["id", "city"]}], ids=["mask", "keep"])
+def test_swapped_names_stop_a_table_until_they_are_accepted(origin: Origin, step: dict[str, Any]) -> None:
+    def swap_names() -> None:
+        for old, new in (("email", "spare"), ("city", "email"), ("spare", "city")):
+            origin.execute(f"ALTER TABLE people RENAME {old} TO {new}")
+
+    origin.write_table([row | {"zip": "1"} for row in build_rows("email")])
+    origin.write_task(transform=[step])
+    origin.run()
+    origin.execute("ALTER TABLE people DROP zip")
+    assert "swapped" not in origin.run()
+    swap_names()
+    for options in ("", "--full-refresh --yes"):
+        assert "now has city before email" in origin.run(options, fails=True)
+        assert not origin.has_leaked()
+    origin.run("--accept-new")
+    assert origin.select("city") == [(f"{SECRET}-1",), (f"{SECRET}-2",)]
+    assert "swapped" not in origin.run()
+    swap_names()
+    assert "now has email before city" in origin.run(fails=True)
+
+
 @for_kinds(*KINDS)
 def test_a_renamed_column_never_empties_a_filtered_copy(origin: Origin) -> None:
     origin.write_task(transform=[{"plugin": "fields", "where": "email <> ''"}])
