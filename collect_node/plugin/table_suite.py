@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
@@ -81,12 +82,14 @@ class TableTarget(ABC):
 class SinkDriver:
     """Drives the sink as a node does.
 
-    `refused`: the errors of the records that became dead letters. `warnings`: those of the sink.
+    `refused`: the errors of the records that became dead letters. `warnings`: those of the sink. `site`: the site for
+    which the next instances of the sink write.
     """
 
     def __init__(self, target: TableTarget) -> None:
         self.target = target
         self.options: dict[str, Any] = {}
+        self.site = ""
         self.refused: list[RecordError] = []
         self.warnings: list[str] = []
         self._runs = 0
@@ -98,7 +101,7 @@ class SinkDriver:
     async def _create_sink(self, _stream: str = "") -> Sink[Any]:
         sink = self.target.sink()
         context = make_context(self.build_options(), roots=self.target.roots)
-        await sink.initialize(replace(context, warn=self.warnings.append))
+        await sink.initialize(replace(context, warn=self.warnings.append, site=self.site))
         return sink
 
     @contextlib.asynccontextmanager
@@ -491,8 +494,35 @@ async def _check_joined_column(driver: SinkDriver, mode: str) -> None:
     driver.target.create_table(TABLE, _NOTED_SCHEMA, [{"id": 9, "v": 9, "note": "mine"}])
     if mode == "append" or "user_upsert" not in driver.target.refuses:
         await driver.load(_build_rows({2: 2}), mode)
+        assert not driver.warnings, f"a first run overwrites without a warning, not with {driver.warnings}"
         await driver.load(_NOTED_ROWS, mode, _NOTED_SCHEMA)
         driver.expect_rows({1: "theirs", 2: None, 9: "mine"}, "rows from elsewhere do not stop a new field", "note")
+        named = ["note" in text for text in {*driver.warnings}]
+        assert named == [True] * (mode == "upsert"), f"only an upsert warns of a filled column: {driver.warnings}"
+        driver.warnings.clear()
+        await driver.load([{"id": 3, "v": 3, "note": "theirs"}], mode, _NOTED_SCHEMA)
+        assert not driver.warnings, f"a later run does not warn again: {driver.warnings}"
+
+
+async def _check_added_column_of_sites(driver: SinkDriver) -> None:
+    async def load_site(site: str, row: Record, schema: Schema) -> None:
+        driver.site = site
+        key = (SITE, *_KEY)
+        schema = Schema((*build_schema(_site="text").fields, *schema.fields), key)
+        await driver.load([{SITE: site, **row}], schema=schema, task=f"{TASK_ID}-{site * 12}", key=key)
+
+    if not driver.target.sink.separates_sites:
+        return
+    await load_site("a", {"id": 1, "v": 1}, _SCHEMA)
+    if not (driver.target.add_column(TABLE, "note") and driver.target.fill_column(TABLE, "note", "mine")):
+        return
+    await load_site("b", {"id": 2, "v": 1}, _SCHEMA)
+    for _ in range(2):  # neither the values in the rows of another site stop it, nor its own
+        await load_site("b", {"id": 2, "v": 2, "note": "theirs"}, _NOTED_SCHEMA)
+    with _expect_error("column"):
+        await load_site("a", _NOTED_ROWS[0], _NOTED_SCHEMA)
+    driver.expect_rows({1: "mine", 2: "theirs"}, "a site must not overwrite the user's values in its rows", "note")
+    assert not driver.warnings, f"a site that overwrites nothing does not warn: {driver.warnings}"
 
 
 async def _check_count(driver: SinkDriver) -> None:
@@ -613,6 +643,7 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "added_column_upsert": functools.partial(_check_added_column, mode="upsert"),
     "added_column_replace": functools.partial(_check_added_column, mode="replace"),
     "added_column_mirror": _check_added_column_in_mirror,
+    "added_column_sites": _check_added_column_of_sites,
     "prepared_column": _check_prepared_column,
     "joined_column_upsert": functools.partial(_check_joined_column, mode="upsert"),
     "joined_column_append": functools.partial(_check_joined_column, mode="append"),

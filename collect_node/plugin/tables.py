@@ -89,27 +89,35 @@ def build_foreign_rows_error(place: str) -> Permanent:
     return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
 
 
-def refuse_added_values(place: str, filled: Iterable[str], fields: Iterable[str], fold_case: FoldCase = str) -> None:
-    """Raise Permanent if a field has the name of a column that somebody has added to the copy, and filled.
+def check_added_values(place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool) -> None:
+    """Stop or warn if a new field has the name of a column in which somebody else has stored values.
 
-    Call it before the task first writes a field into a table whose rows are all its own. A table that had rows before
-    the task is exempt, because it is the job of an upsert to overwrite their values.
+    Call it before a task that has written the table before first writes a field. A site looks at its own rows only. The
+    sink stores which fields a site has written, so a replaced or restored site is not taken for somebody else.
 
     Args:
         place: Such as "table 'orders'".
-        filled: The columns that have values, although neither the task nor a default has written them.
-        fields: The fields that the task is about to write.
-        fold_case: Returns the same text for all names that mean the same column.
+        filled: The columns of the new fields that have values.
+        warn: `PluginContext.warn`.
+        is_own: The task has written all these rows. Otherwise it is the job of an upsert to overwrite their values, so
+            it only warns. Neither its first run nor an append calls this function then.
+
+    Raises:
+        Permanent: With the code "column", if `is_own` and a column is filled.
 
     """
-    names = {*map(fold_case, fields)}
     for column in sorted(filled):
-        if fold_case(column) in names:
+        problem = f"{place}: the source now has a column {column}"
+        if is_own:
             raise Permanent(
-                f"{place}: the source now has a column {column}, which would overwrite the values that somebody has "
-                "stored under that name in the copy; rename that column there, or set it to NULL",
+                f"{problem}, which would overwrite the values that somebody has stored under that name in the copy; "
+                "rename that column there, or set it to NULL",
                 code="column",
             )
+        warn(
+            f"{problem}, which already has values in the copy, and those of matching rows are overwritten from now on; "
+            "if you need the remaining ones, copy them into another column"
+        )
 
 
 def explain_kept_rows(place: str) -> str:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values, refuse_added_values
+from collect_node.plugin.tables import build_foreign_rows_error, check_added_values, explain_lost_values
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -231,13 +231,14 @@ class TablePreparer:
         return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
 
     async def _protect_added_values(self, name: str, columns: Sequence[str], state: State) -> None:
-        """Apply `refuse_added_values` to the columns that the task has not written before."""
+        """Apply `check_added_values` to the new columns. Into a table with rows from elsewhere, it only appends."""
         new = {*columns} - {*state.written.get(name, columns)}
-        if self.context.site or not new or (stored := await find_storage(self.db, name)) is None:
+        if not new or (stored := await find_storage(self.db, name)) is None:
             return
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
-        if filled and (await StateStore(self.db, "", name).read_state()).identity == self.store.task:
-            refuse_added_values(f"table {name!r}", filled, new)
+        owner = name_sites_owner(self.store.task) if self.context.site else self.store.task
+        if filled and (await StateStore(self.db, "", name).read_state()).identity == owner:
+            check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True)
 
     async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
         """List those of the columns that have values, and no default. A site sees its own rows."""

@@ -100,7 +100,7 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record
         raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
     staged = buffer.take_files()
     try:
-        protect_added_values(table, record, staged)
+        protect_added_values(table, record, staged, is_own=record.is_owned)
     except Permanent:
         table.store.remove_files(file.name for file in staged.files)
         raise

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_same_column_error
-from collect_node.plugin.tables import DELETED_AT, explain_lost_values, refuse_added_values
+from collect_node.plugin.tables import DELETED_AT, check_added_values, explain_lost_values
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
@@ -94,16 +94,20 @@ def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema:
     return (conform_table(rows, schema) for rows in table.read_file(snapshot, file, schema.names))
 
 
-def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows) -> None:
-    """Apply `refuse_added_values` to the columns that the task has not written before."""
-    new = {*staged.written} - {*record.written}
-    if table.context.site or not (new and record.written and record.is_owned and (snapshot := table.load())):
+def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows, *, is_own: bool) -> None:
+    """Apply `check_added_values` to the columns that the task has not written before. `is_own`: as there."""
+    new = {*staged.written} - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
+    if not (new and record.written and (is_own or staged.key) and (snapshot := table.load_own())):
         return
-    added = Schema(tuple(field for field in snapshot.list_fixed_columns() if field.name.lower() in new))
-    for file in snapshot.files if added.fields else ():
+    columns = snapshot.list_fixed_columns() if is_own and not table.context.site else snapshot.schema.fields
+    added = Schema(tuple(field for field in columns if field.name.lower() in new))
+    filled = set[str]()
+    for file in snapshot.files:
+        if len(filled) == len(added.fields):
+            break
         for rows in read_rows(table, snapshot, file, arrow.to_arrow_schema(added)):
-            filled = [name for name in rows.column_names if rows[name].null_count < len(rows)]
-            refuse_added_values(f"the table {table.options.path}", filled, new, str.lower)
+            filled.update(name for name in rows.column_names if rows[name].null_count < len(rows))
+    check_added_values(f"the table {table.options.path}", filled, table.context.warn, is_own=is_own)
 
 
 def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:

@@ -137,8 +137,9 @@ class TablePublisher:
             if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
                 commit = _spare_foreign_rows(table, commit)
             choose_schema(table, snapshot, commit)
-        if {*commit.staged.written} - {*record.written} and not self.folder.list_other_writers():
-            protect_added_values(table, record, commit.staged)
+        if record.written and {*commit.staged.written} - {*record.written}:
+            is_own = bool(table.context.site) or (record.is_owned and not self.folder.list_other_writers())
+            protect_added_values(table, record, commit.staged, is_own=is_own)
         return record, commit
 
     def _check_continuation(self, name: str, record: TableRecord, commit: PendingCommit) -> None:

@@ -123,7 +123,7 @@ class ChangeCollections:
         if name not in self._visible:
             await refuse_case_twin(self._database[name])
             await self._claim_for_sites(name)
-            self._visible[name] = UpsertTarget(self._database[name], self.context.task, self._site)
+            self._visible[name] = UpsertTarget(self._database[name], self.context.task, self.plugin)
 
     # ---- the batches
 
@@ -164,7 +164,8 @@ class ChangeCollections:
             key = batch.schema.key if self.context.mode == "upsert" else ()
             key = ("_id",) if key and self._site else key
             await self._create_key_index(target, key)
-            await self._visible[name].claim_fields(batch.records)
+            appends = self.context.mode != "upsert" and not step.load
+            await self._visible[name].claim_fields(batch.records, appends=appends)
             for record, data in zip(batch.records, documents, strict=True):
                 self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
             self.count += len(documents)

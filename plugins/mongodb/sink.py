@@ -143,7 +143,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
-            self._upserts = UpsertTarget(self._target, context.task, site)
+            self._upserts = UpsertTarget(self._target, context.task, self.context)
             await verify.refuse_case_twin(self._target)
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)
@@ -343,7 +343,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             if self.context.site:
                 await sites.claim_collection(collection.target, copy.task)
             if collection.written is not None:
-                await UpsertTarget(collection.target, copy.task).claim_fields(records)
+                await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
@@ -354,7 +354,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
         target = await self._mongo.get_collection(name)
-        written = await UpsertTarget(target, copy.task).read_written_fields()
+        written = await UpsertTarget(target, copy.task, self.context).read_written_fields()
         own_ids = copy.changes and has_own_ids(copy.key)
         site = self.context.site
         return CollectionCopy(target, copy.key, live | sites.match_site(site), written, own_ids, site)

@@ -147,7 +147,7 @@ async def _has_foreign_documents(target: Collection, task: str) -> bool:
 
 async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
     """Return the steps that give each record the user's fields of the document that it replaces, or else warn."""
-    others = await UpsertTarget(target, run.task).find_other_fields(match_site(plugin.site))
+    others = await UpsertTarget(target, run.task, plugin).find_other_fields(match_site(plugin.site))
     if not others:
         return []
     written = await target.database[FIELDS].distinct("_id.field", {"_id.collection": target.name})  # by any task

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import bson
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Record, ordering
+from collect_node.plugin import PluginContext, Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT, refuse_added_values
+from collect_node.plugin.tables import DELETED_AT, check_added_values
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
-from plugins.mongodb.sites import SOURCE_ID, TASKS
+from plugins.mongodb.sites import SOURCE_ID, TASKS, match_site
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
@@ -79,11 +79,11 @@ def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, A
 
 @dataclasses.dataclass(eq=False)
 class UpsertTarget:
-    """A collection into which a task writes. `site`: the task's site, if sites share the collection."""
+    """A collection into which a task writes."""
 
     collection: Collection
     task: str
-    site: str = ""
+    context: PluginContext
 
     def __post_init__(self) -> None:
         self._written = {*_ADDED_FIELDS}
@@ -108,36 +108,42 @@ class UpsertTarget:
             raise build_twin_error("field", new[min(twins).casefold()], min(twins))
 
     async def _protect_added_values(self, names: Names[str]) -> None:
-        """Apply `refuse_added_values`. It reads the collection once for each batch that has a new field."""
-        states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
-        has_written = any(state.get("min_documents") or state.get("mirrored") for state in states)
-        is_shared = any(state["task"] != self.task or state.get("joined") or state.get("shared") for state in states)
-        if is_shared or not has_written:
-            return
-        new = {*names} - (await self.read_written_fields() or set())
-        documents = self.collection.with_options(codec_options=RAW_OPTIONS)
-        while new and (document := await documents.find_one({"$or": [*map(_match_filled, new)]})) is not None:
-            written = await self.read_written_fields() or set()  # another shard may have begun to write them
-            filled = [name for name in new - written if name in document and document[name] is not None]
-            refuse_added_values(f"the collection {self.collection.name!r}", filled, new)
-            if new.isdisjoint(written):
+        """Apply `check_added_values`. It reads the collection once for each batch that has a new field."""
+        is_own = bool(self.context.site)
+        if not is_own:
+            states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
+            own = next((state for state in states if state["task"] == self.task), {})
+            if not (own.get("min_documents") or own.get("mirrored")):
                 return
-            new -= written
+            is_own = len(states) == 1 and not (own.get("joined") or own.get("shared"))
+        written = await self.read_written_fields()
+        if written is None and (self.context.site or not is_own):
+            return
+        new = {*names} - (written or set())
+        documents = self.collection.with_options(codec_options=RAW_OPTIONS)
+        site = match_site(self.context.site)
+        while new and (document := await documents.find_one({**site, "$or": [*map(_match_filled, new)]})) is not None:
+            written = await self.read_written_fields() or set()  # another shard may have begun to write them
+            filled = {name for name in new - written if name in document and document[name] is not None}
+            check_added_values(f"the collection {self.collection.name!r}", filled, self.context.warn, is_own=is_own)
+            if new.isdisjoint(written | filled):
+                return
+            new -= written | filled
 
     async def claim_fields(self, records: Sequence[Record], *, replaces: bool = False, appends: bool = False) -> None:
         """Store that the task writes the fields of these records. Call it outside of transactions.
 
         Raises Permanent as `refuse_twin_fields` does, unless the run `replaces` the stored documents. Also raises it as
-        `refuse_added_values` does, unless the run only `appends` to them.
+        `check_added_values` does, unless the run only `appends` to them.
         """
         from pymongo import ReplaceOne
 
         if self._is_collated is None:
             self._is_collated = "collation" in await self.collection.options()
         if names := set[str]().union(*records) - self._written:
-            if not (replaces or self.site):  # the fields of one site must not stop the others
+            if not (replaces or self.context.site):  # the fields of one site must not stop the others
                 await self.refuse_twin_fields(names)
-            if not (appends or self.site):
+            if not appends:
                 await self._protect_added_values(names)
             claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]
             await self.collection.database[FIELDS].bulk_write(claims, ordered=False)

@@ -324,20 +324,31 @@ class DestinationTable:
             column.name
             for column in others
             if column.server_default is None and not column.primary_key
-            if self._db.scalar(sa.select(sa.func.count(column)).where(*self.own_rows))
+            if self._has_values(column)
         ]
         written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
         return [name for name in filled if name.lower() not in written]
 
-    def list_endangered_columns(self, task: str, fields: Collection[str]) -> list[str]:
-        """Return the columns for `refuse_added_values`. `fields`: the names to be written, in lower case."""
-        has_written = self.own.is_made or self.name in self._state.get_task(task).filled
-        others = {name.lower() for name in self.foreign}
+    def is_owned_by(self, task: str) -> bool:
+        """Tell whether the task has written all rows that it sees."""
+        return self.own.owner == (name_sites_owner(task) if self._context.site else task)
+
+    def list_endangered_columns(self, task: str, fields: Collection[str], *, upserts: bool) -> list[str]:
+        """Return the columns for `check_added_values`. `fields`: the names to be written, in lower case."""
+        journal = self._state.get_task(task)
+        others = {name.lower() for name in self.foreign}.intersection(fields) - {*journal.filled.get(self.name, ())}
+        if not self.is_owned_by(task):
+            has_written = journal.published is not None and self.name in journal.filled
+            columns = [self._columns[name] for name in others if upserts and has_written]
+            return [column.name for column in columns if self._has_values(column)]
         for writer in self._state.tasks.values():
             others -= {*writer.filled.get(self.name, ())}
-        if self.own.owner != task or not has_written or others.isdisjoint(fields):
+        if not (others and (self.own.is_made or self.name in journal.filled)):
             return []
-        return [name for name in self.list_user_values(task, ()) if name.lower() in others.intersection(fields)]
+        return [name for name in self.list_user_values(task, ()) if name.lower() in others]
+
+    def _has_values(self, column: sa.Column[Any]) -> bool:
+        return bool(self._db.scalar(sa.select(sa.func.count(column)).where(*self.own_rows)))
 
     def _encode_values(self, name: str, values: list[Any]) -> list[Any]:
         own = next(field.type for field in self.schema.fields if field.name.lower() == name)

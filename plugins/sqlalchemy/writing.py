@@ -39,9 +39,9 @@ from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.journal import RunEntry, TableChange
 from collect_node.plugin.tables import (
     build_foreign_rows_error,
+    check_added_values,
     explain_kept_rows,
     explain_lost_values,
-    refuse_added_values,
 )
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
@@ -137,7 +137,7 @@ class Writer:
             raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
         evolution, foreign = self._get_evolution(name, step.load, key)
         own = _strip_change_fields(batch) if self._is_mirror else batch
-        self._protect_added_values(name, {field.name for field in own.schema.fields}.union(*own.records))
+        self._protect_added_values(name, own, upserts=bool(key))
         if self._context.site:  # the declarations of one site must not bind the others
             fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
             own = replace(own, schema=replace(own.schema, fields=fields))
@@ -167,15 +167,18 @@ class Writer:
         }
         return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
 
-    def _protect_added_values(self, name: str, fields: Iterable[str]) -> None:
+    def _protect_added_values(self, name: str, batch: Batch, *, upserts: bool) -> None:
         """Not part of the commit: its DDL would wait for ever if the same transaction had read the table."""
         checked = self._checked_fields.setdefault(name, set())
-        new = {*map(str.lower, fields)} - checked
+        new = {*map(str.lower, {field.name for field in batch.schema.fields}.union(*batch.records))} - checked
         task = self._shard.task
-        if new and self.open_table(name=name).list_endangered_columns(task, new):
-            filled = self.open_table(name=name).list_endangered_columns(task, new)  # another shard may have been first
-            refuse_added_values(f"table {name!r}", filled, new, str.lower)
-        checked |= new
+        upserts = upserts and bool(batch.records)  # without rows, the fields stay new
+        if new and self.open_table(name=name).list_endangered_columns(task, new, upserts=upserts):
+            table = self.open_table(name=name)  # another shard may have been first
+            filled = table.list_endangered_columns(task, new, upserts=upserts)
+            check_added_values(f"table {name!r}", filled, self._context.warn, is_own=table.is_owned_by(task))
+        if batch.records:
+            checked |= new
 
     def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
         if (name, load) not in self._evolutions:

@@ -11,8 +11,9 @@ import hashlib
 from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plugin import Field, Permanent
+from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT, refuse_added_values
+from collect_node.plugin.tables import DELETED_AT, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
@@ -33,6 +34,8 @@ class TableClaim(enum.StrEnum):
     """It has named the table as a destination."""
     JOINED = "joined"
     """It has begun to upsert into a table that already had rows."""
+    INHERITED = "inherited"
+    """A site has found rows of its own, but no claims that tell which of their columns it has written."""
     PUBLISHED = "published"
     """It has published a run into the table, so a later full run may replace the rows."""
     WROTE = "wrote"
@@ -149,19 +152,23 @@ class TableOwnership(SinkPart):
         own = self.get_claimed_columns(name, TableClaim.CREATED) | self.get_claimed_columns(name, TableClaim.WROTE)
         columns = await self.schemas.describe_columns(name)
         others = [column.name for field, column in columns.items() if field not in own and field != DELETED_AT]
-        if not others:
+        return await self._select_filled_columns(name, await self._drop_computed_columns(name, others))
+
+    async def _drop_computed_columns(self, name: str, columns: Sequence[str]) -> list[str]:
+        """Return the columns that the database does not fill by itself."""
+        if not columns:
             return []
         rules = await self.schemas.read_write_rules(name)
-        others = [
-            column
-            for column in others
-            if column not in rules.generated | rules.defaulted and column.lower() not in rules.assigned
-        ]
+        computed = rules.generated | rules.defaulted
+        return [column for column in columns if column not in computed and column.lower() not in rules.assigned]
+
+    async def _select_filled_columns(self, name: str, columns: Sequence[str]) -> list[str]:
+        """Return the columns that have values. A site sees its own rows."""
         where = self.schemas.own_rows
         rows = f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {where.text}"
         return [
             column
-            for column in others
+            for column in columns
             if await self.db.fetch_rows(f"{rows} AND {self.db.quote_name(column)} IS NOT NULL LIMIT 1", *where.values)
         ]
 
@@ -179,7 +186,7 @@ class TableOwnership(SinkPart):
     async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool) -> None:
         """Store that the task writes these fields, and that it creates those that have no column yet.
 
-        Raises Permanent as `refuse_added_values` does. `appends`: the run changes no stored row.
+        Raises Permanent as `check_added_values` does. `appends`: the run changes no stored row.
         """
         written = self.get_claimed_columns(name, TableClaim.WROTE)
         table = await self.schemas.describe_table(name)
@@ -190,20 +197,46 @@ class TableOwnership(SinkPart):
         if table is None and not written:
             await self._refuse_twin_table(name)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
-        if {*map(self.db.fold_case, fields)} - missing - created - written:
+        if self._select_new_fields(name, fields) - missing:
             await self._protect_added_values(name, fields, appends=appends)
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims(name)
 
+    def _select_new_fields(self, name: str, fields: Iterable[str]) -> set[str]:
+        """Return the fields that the task has not written. A column that the sites created may be new to this one."""
+        known = self.get_claimed_columns(name, TableClaim.WROTE)
+        created = set() if self.schemas.site else self.get_claimed_columns(name, TableClaim.CREATED)
+        return {*map(self.db.fold_case, fields)} - known - created
+
     async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
-        """An append does not record whether a table of the user had rows before it."""
+        """Apply `check_added_values`. An append does not record whether a table of the user had rows before it."""
+        if self.schemas.site and not self.has_claim(name, TableClaim.WROTE):
+            await self._record_inherited_rows(name)
         await self.refresh_claims(name)
-        has_written = self.has_claim(name, TableClaim.PUBLISHED) and self.has_claim(name, TableClaim.WROTE)
-        is_own = (has_written and not appends) or await self.is_own_table(name)
-        if is_own and not (self.schemas.site or await self.is_table_shared(name)):
-            refuse_added_values(f"table {name}", await self.list_filled_columns(name), fields, self.db.fold_case)
+        has_written = self.has_claim(name, TableClaim.WROTE)
+        overwrites = has_written and self.has_claim(name, TableClaim.PUBLISHED) and not appends
+        if self.schemas.site:
+            is_own = has_written and not self.has_claim(name, TableClaim.INHERITED)
+        else:
+            is_own = (overwrites or await self.is_own_table(name)) and not await self.is_table_shared(name)
+        if not (is_own or overwrites):
+            return
+        new = self._select_new_fields(name, fields) - {DELETED_AT}
+        columns = [column.name for field, column in (await self.schemas.describe_columns(name)).items() if field in new]
+        columns = await self._drop_computed_columns(name, columns) if is_own else columns
+        if filled := await self._select_filled_columns(name, columns):
+            await self.refresh_claims(name)  # another shard may have begun to write them
+            filled = [column for column in filled if self._select_new_fields(name, [column])]
+            check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own)
+
+    async def _record_inherited_rows(self, name: str) -> None:
+        if await self._select_filled_columns(name, [SITE]):
+            await self.refresh_claims(name)  # another shard may have written them, but only after it stored `WROTE`
+            if not self.has_claim(name, TableClaim.WROTE):
+                async with self.db.transaction():
+                    await self.add_claim(name, TableClaim.INHERITED)
 
     async def _refuse_twin_table(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case.

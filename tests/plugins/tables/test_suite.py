@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
-from collect_node.plugin import Permanent, Record, build_schema
+from collect_node.plugin import Batch, Permanent, Record, build_schema
 from collect_node.plugin.table_suite import CASES, SinkDriver, check_table_sink
 from tests.plugins.tables import targets
 from tests.plugins.tables.targets import TARGETS
@@ -45,6 +45,35 @@ async def test_sqlalchemy_updates_a_row_that_only_seems_equal_or_cannot_be_read(
         schema = build_schema(id="int64", v="text", day="date")
         await SinkDriver(target).load([{"id": key, "v": "A", "day": None}], schema=schema, task=f"task-{key}")
     assert target.fetch_rows("SELECT * FROM items ORDER BY id") == [(1, "A", None), (2, "A", None)]
+
+
+@pytest.mark.parametrize("system", ["sqlite", "sqlalchemy", "mongodb", "delta"])
+async def test_a_late_field_of_a_first_run_does_not_warn(system: str, request: pytest.FixtureRequest) -> None:
+    driver = SinkDriver(TARGETS[system](request.getfixturevalue))
+    driver.target.create_table("items", build_schema(("id",), id="int64", note="text"), [{"id": 1, "note": "mine"}])
+    run = driver.begin_run()
+    rows: list[Record] = [{"id": 2}, {"id": 1, "note": "theirs"}]
+    await driver.write_shard(run, *([Batch("items", [row], None, None)] for row in rows))
+    await driver.publish_run(run)
+    driver.expect_rows({1: "theirs", 2: None}, "an upsert overwrites", "note")
+    assert not driver.warnings
+
+
+async def test_a_site_whose_claims_are_lost_warns_instead_of_stopping(tmp_path: Path) -> None:
+    target = targets.SqliteTarget(tmp_path)
+    driver = SinkDriver(target)
+    driver.site = "a"
+
+    async def load_row(**fields: str) -> None:
+        row: Record = {"_site": "a", "id": 1, **fields}
+        await driver.load([row], schema=build_schema(_site="text", id="int64"), key=("_site", "id"))
+
+    await load_row(note="old")
+    target.fetch_rows("DELETE FROM _collect_owned")
+    await load_row()
+    await load_row(note="new")
+    driver.expect_rows({1: "new"}, "the site may have written the column itself", "note")
+    assert ["column note" in text for text in driver.warnings] == [True]
 
 
 def create_spark_table(folder: Path, kind: pa.DataType, declaration: str) -> None:
