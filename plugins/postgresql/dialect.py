@@ -930,6 +930,8 @@ class Postgresql(ServerDatabase):
         state = getattr(error, "sqlstate", None)
         if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
             return build_unreachable_error(self._settings, error)
+        if state is None and "cannot switch to state" in str(error):  # the server's last message came while it was idle
+            return self._build_error("the server has closed the connection", *_ERRORS["08"])
         if state == LOCK_TIMEOUT:
             self._blocked = True
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")

@@ -15,6 +15,7 @@ from plugins.migration.cleanup import list_drop_statements, list_state_tables
 from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
+from plugins.postgresql.catalog import read_tables
 from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import Finding, TablePair
@@ -98,6 +99,8 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
         findings.append(Finding("note", "pause", "", message))
     if not record.followed_tables:
         return findings
+    if record.publication and is_postgresql(endpoints.source):
+        findings += await _find_partly_published_tables(endpoints.source, record)
     source, context = await endpoints.create_log_source(endpoints.format_follow(record))
     try:
         preview = await source.preview_changes(replace(context.changes, refuses_tables=True))
@@ -110,6 +113,16 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
     finally:
         await source.shutdown()
     return findings + [Finding("note", "follow", "", text) for text in preview.warnings]
+
+
+async def _find_partly_published_tables(source: Database, record: MigrationRecord) -> list[Finding]:
+    """A row filter or a column list of the user's publication also limits what is loaded."""
+    remedy = "publish the whole table, without a row filter or a list of columns"
+    return [
+        Finding("obstacle", "publication", table.name, table.describe_omissions(), remedy)
+        for table in await read_tables(source, ALL_SCHEMAS, [*record.followed_tables], record.publication)
+        if table.row_filter or not all(column.is_published or column.is_generated for column in table.columns)
+    ]
 
 
 async def require_same_structure(db: Database, record: MigrationRecord) -> None:

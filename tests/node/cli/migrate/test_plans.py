@@ -93,6 +93,15 @@ def test_what_cannot_be_proven_is_an_obstacle(postgresql: str) -> None:
     run_migration(source, source.replace("127.0.0.1", "localhost"), "--yes", code=2)
 
 
+def test_a_publication_must_have_whole_tables(postgresql_logical: str) -> None:
+    tables = "; ".join(f"CREATE TABLE {name} (id int PRIMARY KEY, n int)" for name in "abc")
+    source = create_database(
+        postgresql_logical, f"{tables}; CREATE PUBLICATION p FOR TABLE a WHERE (id > 1), b (id), c"
+    )
+    report = read_report(source, create_sink(postgresql_logical, tables), "--follow", "--publication", "p", code=1)
+    assert sorted(list_problems(report)) == ["publication:a", "publication:b"]
+
+
 def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
     source = create_old_club()
     sink = create_sink(postgresql, NEW_CLUB)
