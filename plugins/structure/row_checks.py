@@ -82,6 +82,10 @@ def _list_general_tests(source: Database, column: Column, target: Field) -> Iter
         problem = f"bytes that Unicode has no exact character for in {charset}"
         remedy = "give the column the character set that its bytes really have, or accept that they change"
         yield _Test(column.name, condition, "loss", "characters", problem, remedy)
+    if column.declaration.startswith("enum(") and target.native and target.native[1].startswith("enum("):
+        problem = "the empty value that a lenient MySQL stores for an invalid one, which the sink's ENUM refuses"
+        remedy = f"give the rows where {column.quoted} = 0 a member or NULL in the source, or {LEAVE_OUT}"
+        yield _Test(column.name, f"{column.quoted} = 0", "obstacle", "invalid-enum", problem, remedy)
     limit = target.type.length
     if limit and column.value_type.kind == target.type.kind == "text" and (column.value_type.length or 2**32) > limit:
         text = f"{column.quoted}::text" if isinstance(source, Postgresql) else column.quoted

@@ -103,6 +103,13 @@ async def test_mysql_takes_the_checks_of_mariadb(mariadb: str, mysql8: str) -> N
     assert await move.check() == ["constraint:a.a_chk_2"]
 
 
+async def test_an_invalid_member_of_an_enum_is_an_obstacle(mariadb: str) -> None:
+    script = "CREATE TABLE t (bad enum('a'), good enum('', 'a')); INSERT IGNORE INTO t VALUES ('x', ''), (NULL, 'a')"
+    _, _, move = prepare_move(mariadb, mariadb, script)
+    await move.make_plan()
+    assert move.list_names("obstacle") == ["invalid-enum:t.bad"]
+
+
 async def test_missing_privileges_and_types_are_named(mariadb: str, mysql8: str) -> None:
     source, sink, move = prepare_move(
         mariadb,
