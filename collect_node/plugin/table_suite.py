@@ -74,6 +74,10 @@ class TableTarget(ABC):
         """Set a column of all rows, as a user would, and return True. By default the cases that need it are skipped."""
         return False
 
+    def add_defaulted_column(self, name: str, column: str) -> bool:  # noqa: ARG002 -- for subclasses
+        """Like `add_column`, but with a constant default, which the existing rows get too."""
+        return False
+
     def add_column(self, name: str, column: str) -> bool:  # noqa: ARG002 -- for subclasses
         """Add a nullable text column to a table of the sink, and return True. By default its cases are skipped."""
         return False
@@ -471,6 +475,13 @@ async def _check_added_column(driver: SinkDriver, mode: str) -> None:
         await _expect_protected_column(driver, load, functools.partial(load, replaces=True, generation=1))
 
 
+async def _check_defaulted_column(driver: SinkDriver) -> None:
+    await driver.load(_build_rows({1: 1}), "upsert")
+    if driver.target.add_defaulted_column(TABLE, "note"):
+        await driver.load(_NOTED_ROWS, "upsert", _NOTED_SCHEMA)
+        assert any("note, which already" in text for text in driver.warnings), "a default may hide the user's values"
+
+
 async def _check_added_column_in_mirror(driver: SinkDriver) -> None:
     async def write_commits(*commits: Sequence[Batch]) -> None:
         await driver.write_shard(driver.begin_run(key=(), changes=True), *commits)
@@ -642,6 +653,7 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "replace_without_key": _check_replace_without_key,
     "added_column_upsert": functools.partial(_check_added_column, mode="upsert"),
     "added_column_replace": functools.partial(_check_added_column, mode="replace"),
+    "added_column_default": _check_defaulted_column,
     "added_column_mirror": _check_added_column_in_mirror,
     "added_column_sites": _check_added_column_of_sites,
     "prepared_column": _check_prepared_column,

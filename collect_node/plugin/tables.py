@@ -89,7 +89,9 @@ def build_foreign_rows_error(place: str) -> Permanent:
     return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
 
 
-def check_added_values(place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool) -> None:
+def check_added_values(
+    place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool, defaulted: Container[str] = ()
+) -> None:
     """Stop or warn if a new field has the name of a column in which somebody else has stored values.
 
     Call it before a task that has written the table before first writes a field. A site looks at its own rows only. The
@@ -101,6 +103,7 @@ def check_added_values(place: str, filled: Iterable[str], warn: Callable[[str], 
         warn: `PluginContext.warn`.
         is_own: The task has written all these rows. Otherwise it is the job of an upsert to overwrite their values, so
             it only warns. Neither its first run nor an append calls this function then.
+        defaulted: The columns that the database fills too. Their values may be nobody's, so it only warns.
 
     Raises:
         Permanent: With the code "column", if `is_own` and a column is filled.
@@ -108,7 +111,7 @@ def check_added_values(place: str, filled: Iterable[str], warn: Callable[[str], 
     """
     for column in sorted(filled):
         problem = f"{place}: the source now has a column {column}"
-        if is_own:
+        if is_own and column not in defaulted:
             raise Permanent(
                 f"{problem}, which would overwrite the values that somebody has stored under that name in the copy; "
                 "rename that column there, or set it to NULL",

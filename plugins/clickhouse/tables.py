@@ -238,15 +238,14 @@ class TablePreparer:
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
         owner = name_sites_owner(self.store.task) if self.context.site else self.store.task
         if filled and (await StateStore(self.db, "", name).read_state()).identity == owner:
-            check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True)
+            check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True, defaulted=stored.defaulted)
 
     async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
-        """List those of the columns that have values, and no default. A site sees its own rows."""
+        """List those of the columns that have values. A site sees its own rows."""
         site = f" AND {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
         return [
             field.name
             for field in fields
-            if field.name not in stored.defaulted
             if await self.db.count_rows(f"{quote_name(stored.name)} WHERE {_match_filled(field)}{site}")
         ]
 
@@ -265,7 +264,8 @@ class TablePreparer:
             key = ", ".join(map(quote_name, write.key))
             if not await self.db.count_rows(f"(SELECT 1 FROM {table} GROUP BY {key} HAVING count() > 1)"):
                 return [field.name for field in others]
-        if filled := await self._list_filled_columns(stored, others):
+        manual = [field for field in others if field.name not in stored.defaulted]
+        if filled := await self._list_filled_columns(stored, manual):
             self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
         return []
 

@@ -345,7 +345,11 @@ class DestinationTable:
             others -= {*writer.filled.get(self.name, ())}
         if not (others and (self.own.is_made or self.name in journal.filled)):
             return []
-        return [name for name in self.list_user_values(task, ()) if name.lower() in others]
+        columns = [self._columns[name] for name in others]
+        return [column.name for column in columns if not column.primary_key and self._has_values(column)]
+
+    def list_defaulted_columns(self) -> list[str]:
+        return [column.name for column in self._columns.values() if column.server_default is not None]
 
     def _has_values(self, column: sa.Column[Any]) -> bool:
         return bool(self._db.scalar(sa.select(sa.func.count(column)).where(*self.own_rows)))

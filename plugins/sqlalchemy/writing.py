@@ -176,7 +176,9 @@ class Writer:
         if new and self.open_table(name=name).list_endangered_columns(task, new, upserts=upserts):
             table = self.open_table(name=name)  # another shard may have been first
             filled = table.list_endangered_columns(task, new, upserts=upserts)
-            check_added_values(f"table {name!r}", filled, self._context.warn, is_own=table.is_owned_by(task))
+            is_own = table.is_owned_by(task)
+            defaulted = table.list_defaulted_columns()
+            check_added_values(f"table {name!r}", filled, self._context.warn, is_own=is_own, defaulted=defaulted)
         if batch.records:
             checked |= new
 

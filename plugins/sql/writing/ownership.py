@@ -225,11 +225,12 @@ class TableOwnership(SinkPart):
             return
         new = self._select_new_fields(name, fields) - {DELETED_AT}
         columns = [column.name for field, column in (await self.schemas.describe_columns(name)).items() if field in new]
-        columns = await self._drop_computed_columns(name, columns) if is_own else columns
-        if filled := await self._select_filled_columns(name, columns):
+        manual = await self._drop_computed_columns(name, columns)
+        if filled := await self._select_filled_columns(name, columns if overwrites else manual):
             await self.refresh_claims(name)  # another shard may have begun to write them
             filled = [column for column in filled if self._select_new_fields(name, [column])]
-            check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own)
+            defaulted = {*columns} - {*manual}
+            check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own, defaulted=defaulted)
 
     async def _record_inherited_rows(self, name: str) -> None:
         if await self._select_filled_columns(name, [SITE]):

@@ -70,6 +70,10 @@ class SqlTarget(TableTarget):
         self.fetch_rows(f"ALTER TABLE {name} ADD COLUMN {column} text")
         return True
 
+    def add_defaulted_column(self, name: str, column: str) -> bool:
+        self.fetch_rows(f"ALTER TABLE {name} ADD COLUMN {column} varchar(20) DEFAULT 'none'")
+        return True
+
 
 class ServerTarget(SqlTarget):
     """PostgreSQL or MySQL."""
@@ -164,12 +168,15 @@ class ClickHouseTarget(SqlTarget):
         self.fetch_rows(f"ALTER TABLE {self._find_storage(name)} {update}")
         return True
 
-    def add_column(self, name: str, column: str) -> bool:
+    def add_column(self, name: str, column: str, default: str = "") -> bool:
         storage = self._find_storage(name)
-        self.fetch_rows(f"ALTER TABLE {storage} ADD COLUMN {column} Nullable(String)")
+        self.fetch_rows(f"ALTER TABLE {storage} ADD COLUMN {column} Nullable(String) {default}")
         if storage != name:
             self.fetch_rows(build_view(name, VERSIONS))
         return True
+
+    def add_defaulted_column(self, name: str, column: str) -> bool:
+        return self.add_column(name, column, "DEFAULT 'none'")
 
     def describe_table(self, name: str) -> Mapping[str, str]:
         where = f"database = currentDatabase() AND table = '{name}'"
