@@ -132,7 +132,7 @@ def print_verdict(report: MigrationReport) -> None:
     if report.verdict == "safe to switch":
         rows = format_count(sum(table.rows for table in report.tables), "row")
         lines.append(
-            f"Safe to switch. {rows} in {format_count(len(report.tables), 'table')} were compared and are equal."
+            f"Safe to switch. Compared {rows} in {format_count(len(report.tables), 'table')}, and found no difference."
         )
         lines.append("Sequences, constraints and triggers are in force.")
         if report.followed:

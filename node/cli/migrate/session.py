@@ -110,9 +110,9 @@ class MigrationSession:
         has_asked = False
         while not (is_locked := await self._lock.try_lock()) or has_asked:
             record = await self._read_record() if self._arguments.cut_over else None
-            if record is not None and record.report not in (None, earlier):
+            if record is not None and record.report is not None and record.report != earlier:
                 await self._records.withdraw_request()
-                self.report = record.report or self.report
+                self.report = record.report
                 self._print_verdict()
                 return False
             if is_locked:

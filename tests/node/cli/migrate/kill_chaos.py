@@ -23,7 +23,7 @@ from tests.node.cli.migrate.conftest import (
     start_migration,
     wait_until,
 )
-from tests.node.cli.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_WRITES
+from tests.node.cli.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
 from tests.plugins.databases import ScratchDatabase
 
 
@@ -48,6 +48,24 @@ def test_the_same_command_continues_after_a_kill(postgresql_logical: str, step: 
     gate.remove()
     assert dump_database(sink) == dump_database(source)
     require_no_traces(source)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_binary_log_shows_whether_a_stored_verdict_holds(mariadb: str, postgresql: str, writes: bool) -> None:
+    source = ScratchDatabase(mariadb)
+    source.run(*FORUM, *FORUM_ROWS)
+    sink = create_sink(postgresql)
+    gate = Gate(sink)
+    gate.close_at(STEPS["clean up"])
+    with start_migration(source.url, sink, "--follow") as migration:
+        migration.wait_until_ready()
+        source.run("UPDATE tokens SET uses = 1")
+        run_migration(source.url, sink, "--cut-over")
+        migration.wait_for(gate.is_holding)
+    gate.open()
+    source.run(*["UPDATE tokens SET uses = 2"] * writes)
+    assert ("late-write:tokens" in run_migration(source.url, sink, "--follow", code=int(writes))) == writes
+    assert run_psql(sink, "SELECT DISTINCT uses FROM tokens") == ["1"]
 
 
 def test_enter_cuts_over_a_live_mysql_whose_structure_is_translated(mysql8: str, postgresql: str) -> None:
