@@ -23,7 +23,7 @@ from collect_node.plugin import CollectError, Verifiable
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import NO_NODE, TERMINAL, Task
+from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
@@ -473,8 +473,8 @@ class Copier:
         fatal = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
         return next((CopyFailed(reason, code) for code, reason in errors if code in fatal), None)
 
-    def _finish_run(self, task: Task, code: str) -> None:
-        """Deliver the files of the run, and add it to the result. Raises CopyFailed if nothing was copied."""
+    def _save_dead_letters(self) -> list[DeadLetterItem]:
+        """Write the rejected records to their file, name that in the result, and return them."""
         job = self._job
         letters = self._node.open_task().list_dead_letters()
         if letters:
@@ -482,6 +482,12 @@ class Copier:
             self.result.dead_letters_file = str(job.letters_file)
         else:
             job.letters_file.unlink(missing_ok=True)
+        return letters
+
+    def _finish_run(self, task: Task, code: str) -> None:
+        """Deliver the files of the run, and add it to the result. Raises CopyFailed if nothing was copied."""
+        job = self._job
+        letters = self._save_dead_letters()
         reported = task.run.warnings if task.run else ()
         self.result.warnings += [text for text in self._node.alerts if text not in reported]
         if code == STEP_FAILED:

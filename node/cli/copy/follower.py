@@ -152,6 +152,7 @@ class Follower(Copier):
             if self._display is None:
                 raise
             if self._display.loaded is None:
+                self._save_dead_letters()
                 outcome = "starts it again" if self._has_temporary_slot else "continues it"
                 moment = "before all tables had caught up" if self._continues else "during the first load"
                 reason = f"interrupted {moment}; the same command {outcome}"

@@ -34,6 +34,7 @@ from plugins.sql.state_place import locate_state
 from plugins.sql.writing.state import POSITIONS
 
 POLL_SECONDS = 0.05
+_REFUSAL_REMEDY = "correct them in the source, or change the sink's table"
 
 
 class CopyChild:
@@ -144,7 +145,7 @@ def _explain_failure(result: CopyResult) -> str:
         reasons += [text for text in result.warnings if " rejected: " in text]
         reasons.append(
             f"the sink has refused {format_count(result.dead_letters, 'row')}, which {result.dead_letters_file} lists; "
-            "correct them in the source, or change the sink's table"
+            + _REFUSAL_REMEDY
         )
     text = "\n".join(reasons) or "the copy has ended unexpectedly"
     return text.replace("repeat the command with --full-refresh", "give the migration up, and begin again")
@@ -180,7 +181,11 @@ class MirrorProgress:
     async def explain_refusals(self) -> str:
         """Say which rows the sink has refused; "" if none. The child must have been stopped."""
         result = await self._child.wait()
-        return _explain_failure(result) if result.dead_letters else ""
+        if result.dead_letters:
+            return _explain_failure(result)
+        if result.dead_letters_file:  # a child that is stopped early does not count them
+            return f"the sink has refused rows, which {result.dead_letters_file} lists; {_REFUSAL_REMEDY}"
+        return ""
 
     async def _read_positions(self) -> list[ChangePosition]:
         table = (await locate_state(self._sink, self._schema)).quote_table(self._sink, POSITIONS)

@@ -102,6 +102,13 @@ def test_a_publication_must_have_whole_tables(postgresql_logical: str) -> None:
     assert sorted(list_problems(report)) == ["publication:a", "publication:b"]
 
 
+def test_rows_that_the_sink_refuses_are_named_when_following(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    sink = create_sink(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 2))")
+    assert "the sink has refused" in run_migration(source, sink, "--follow", code=1)
+    run_migration(source, sink, "--give-up")
+
+
 def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
     source = create_old_club()
     sink = create_sink(postgresql, NEW_CLUB)
