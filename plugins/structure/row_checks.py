@@ -82,6 +82,12 @@ def _list_general_tests(source: Database, column: Column, target: Field) -> Iter
         problem = f"bytes that Unicode has no exact character for in {charset}"
         remedy = "give the column the character set that its bytes really have, or accept that they change"
         yield _Test(column.name, condition, "loss", "characters", problem, remedy)
+    if isinstance(source, Mysql) and column.declaration == "json" and not source.is_mariadb:
+        condition = f"CAST(CAST({column.quoted} AS CHAR) AS JSON) <> {column.quoted}"
+        if target.native and target.native[1] == "json":
+            problem = "a date, a time, bytes or a long decimal within JSON, which would arrive as a string or a double"
+            remedy = "store these values as strings in the source, or accept that their JSON_TYPE changes"
+            yield _Test(column.name, condition, "loss", "json-types", problem, remedy)
     if column.declaration.startswith("enum(") and target.native and target.native[1].startswith("enum("):
         problem = "the empty value that a lenient MySQL stores for an invalid one, which the sink's ENUM refuses"
         remedy = f"give the rows where {column.quoted} = 0 a member or NULL in the source, or {LEAVE_OUT}"

@@ -103,6 +103,15 @@ async def test_mysql_takes_the_checks_of_mariadb(mariadb: str, mysql8: str) -> N
     assert await move.check() == ["constraint:a.a_chk_2"]
 
 
+async def test_values_that_json_text_cannot_hold_are_a_loss(mysql8: str) -> None:
+    script = """CREATE TABLE t (day json, digits json, plain json); INSERT INTO t VALUES (
+        json_array(DATE '2020-01-01'), json_array(0.12345678901234567890123), '[0.1, 1e300, "2020-01-01", {"é": null}]'
+    ), (NULL, NULL, NULL)"""
+    _, _, move = prepare_move(mysql8, mysql8, script)
+    await move.make_plan()
+    assert move.list_names("loss") == ["json-types:t.day", "json-types:t.digits"]
+
+
 async def test_an_invalid_member_of_an_enum_is_an_obstacle(mariadb: str) -> None:
     script = "CREATE TABLE t (bad enum('a'), good enum('', 'a')); INSERT IGNORE INTO t VALUES ('x', ''), (NULL, 'a')"
     _, _, move = prepare_move(mariadb, mariadb, script)
