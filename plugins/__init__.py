@@ -13,6 +13,7 @@
                  the dialects of `sql`, and change data capture for MySQL and PostgreSQL
     delta/, iceberg/
                  sources and sinks for lake tables; `lakes/` has what they share
+    migration/   the record, the watches and the clean-up of `collect migrate`
     structure/   plans, builds and checks the indexes, constraints and sequences of a migration
     tables/      the rules that all sinks with tables share
     sqlalchemy/  a source and a sink for other SQL databases

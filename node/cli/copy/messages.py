@@ -93,7 +93,7 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
         key = item.pointer[1:].replace("/", ".")
         label = f"{file}: {key}" if file else _ARGUMENTS.get(item.pointer, f"--set {key}")
         if not file and (match := re.fullmatch(r"/transform/0/(where|compute)/?(.*)", item.pointer)):
-            label = f"--{match[1]} {match[1]}".strip()
+            label = f"--{match[1]} {match[2]}".strip()
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
         parts = [f"{label}{'' if item.value in (None, '***') else f' {shown}'}: {item.message}"]
         if item.allowed not in (None, []):

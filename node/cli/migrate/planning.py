@@ -99,7 +99,10 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
         findings.append(Finding("note", "pause", "", message))
     if not record.followed_tables:
         return findings
-    if record.publication and is_postgresql(endpoints.source):
+    if not is_postgresql(endpoints.source):
+        message = "the verdict may miss the writes of a session with sql_log_bin = 0, which MySQL does not log"
+        findings.append(Finding("note", "unlogged-writes", "", message, "if there may be any, leave out --follow"))
+    elif record.publication:
         findings += await _find_partly_published_tables(endpoints.source, record)
     source, context = await endpoints.create_log_source(endpoints.format_follow(record))
     try:

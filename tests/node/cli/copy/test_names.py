@@ -71,6 +71,7 @@ def test_a_status_line_replaces_nothing_and_an_empty_file_is_named() -> None:
         (["--where", "v != None"], 1, "where names 'None'"),
         (["--where", "v != NULL"], 2, "IS NOT NULL"),
         (["--compute", "w = V + 1"], 1, "did you mean 'v'?"),
+        (["--compute", "w = v +"], 2, "--compute w"),
         (["--compute", "v + 1"], 2, "NAME = EXPRESSION"),
     ],
 )

@@ -133,7 +133,7 @@ def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: 
             migration.wait_until_ready()
             source.run("UPDATE tokens SET uses = uses + 1", "DELETE FROM Topics WHERE id = 200")
         run_migration(source.url, sink, "--cut-over")
-        migration.wait_for_end(0)
+        assert "sql_log_bin = 0" in migration.wait_for_end(0)
     for query in FORUM_QUERIES:
         rows = source.fetch_rows(query.format(topics="Topics"))
         assert run_psql(sink, query.format(topics="topics")) == ["|".join(map(str, row.values())) for row in rows]
