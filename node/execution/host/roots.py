@@ -6,6 +6,7 @@ A folder is declared as `[roots.NAME]` in node.toml. A task names a path as `roo
 import contextlib
 import fcntl
 import hashlib
+import io
 import os
 import re
 import secrets
@@ -136,14 +137,20 @@ def fingerprint_shared_folder(path: Path, previous: str = "") -> str:
     """
     marker = path / MARKER
     try:
-        content = marker.read_bytes()
+        content = _read_marker(marker)
     except FileNotFoundError:
         try:
             _create_marker(marker)
         except OSError:
             return UNMARKED
-        content = marker.read_bytes()
+        content = _read_marker(marker)
     return _parse_marker(content) or _repair_marker(marker, previous or secrets.token_hex(16))
+
+
+def _read_marker(marker: Path) -> bytes:
+    """Read it with one system call. A second one could append the end of an id that another node has just written."""
+    with marker.open("rb", buffering=0) as file:
+        return file.read(io.DEFAULT_BUFFER_SIZE)
 
 
 def _parse_marker(content: bytes) -> str:
