@@ -47,6 +47,7 @@ from collect_node.plugin.data import SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import check_url
 from collect_node.plugin.ordering import to_sort_key
+from collect_node.plugin.tables import check_added_values
 
 _SETUP: list[Statement] = [
     ("CREATE TABLE IF NOT EXISTS _collect_state (target, task, state, PRIMARY KEY (target, task))", ()),
@@ -67,6 +68,7 @@ class AcmeOptions(PluginOptions, kw_only=True):
 class TaskState(msgspec.Struct):
     """`published`, `had_rows`: the generation and id of the last published run, and whether it left any rows.
 
+    `written`: the columns that the task has written, in lower case.
     `run`: the generation and id of the newest run. The fields after it are about that run.
     """
 
@@ -74,6 +76,7 @@ class TaskState(msgspec.Struct):
     identity: str = ""
     published: tuple[int, str] | None = None
     had_rows: bool = False
+    written: set[str] = set()
     run: tuple[int, str] = (0, "")
     mode: str = "append"
     is_published: bool = False
@@ -117,13 +120,16 @@ class AcmeSink(Sink[AcmeOptions], Verifiable):
         return state.checkpoints.get(context.shard, Checkpoint())
 
     async def write(self, batch: Batch) -> None:
-        async def add_columns(_: TaskState) -> list[Statement]:
+        async def add_columns(state: TaskState) -> list[Statement]:
             stored = await self._read_columns()
             names = stored.index_fields()
             evolution = SchemaEvolution(
                 self.context, stored, choose_field=choose_field, fixed=names, fold_case=str.lower
             )
             rows[:] = _convert_batch(evolution, batch, self._shard.key)
+            written = {name.lower() for name in rows[0]} if rows else set()
+            await self._protect_added_values(state, [name for name in names if name.lower() in written - state.written])
+            state.written |= written
             added = [declare_column(field) for field in evolution.schema.fields if field.name not in names]
             if added and not names:
                 return [(f"CREATE TABLE {self._table} ({', '.join(added)})", ())]
@@ -255,6 +261,15 @@ class AcmeSink(Sink[AcmeOptions], Verifiable):
     async def _has_rows(self) -> bool:
         query = (f"SELECT 1 FROM {self._table} LIMIT 1", ())
         return bool((await self._read_columns()).fields and (await self._client.execute([query]))[0])
+
+    async def _protect_added_values(self, state: TaskState, columns: Sequence[str]) -> None:
+        """Stop or warn if somebody has filled one of these columns, which the task has not written before."""
+        is_own = not state.has_foreign_rows
+        if columns and state.written and (is_own or (state.mode == "upsert" and state.published)):
+            queries = [f"SELECT 1 FROM {self._table} WHERE {quote_name(name)} IS NOT NULL LIMIT 1" for name in columns]
+            results = await self._client.execute([(query, ()) for query in queries])
+            filled = [name for name, rows in zip(columns, results, strict=True) if rows]
+            check_added_values(f"the table {self._table}", filled, self.context.warn, is_own=is_own)
 
     def _require_own_rows(self, state: TaskState) -> None:
         if state.has_foreign_rows:
