@@ -4,7 +4,10 @@ import contextlib
 import functools
 import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import asyncio
 
 _SILENCED_METHODS = frozenset({"debug", "info", "warning", "error", "exception"})
 _is_quiet = False
@@ -44,6 +47,16 @@ def keep_only_critical_logs() -> Iterator[None]:
         yield
     finally:
         _is_quiet = False
+
+
+def report_loop_error(loop: "asyncio.AbstractEventLoop", context: dict[str, Any]) -> None:
+    """Handle an exception of an event loop as usual, unless it is that of a connection which nobody waits for.
+
+    If a task is cancelled just when its TLS handshake fails, uvloop would print that failure with a traceback.
+    """
+    is_abandoned = context["message"] == "Future exception was never retrieved"
+    if not (is_abandoned and isinstance(context.get("exception"), OSError)):
+        loop.default_exception_handler(context)
 
 
 def _drop_line(*_: object, **__: object) -> None:

@@ -43,7 +43,7 @@ from node.cli.output import print_result
 from node.cli.passwords import describe_password_sources, prompt_password
 from node.cli.spec_files import read_specs
 from node.files import CannotStart, OutdatedDirectory
-from node.logs import keep_only_critical_logs
+from node.logs import keep_only_critical_logs, report_loop_error
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
@@ -261,6 +261,7 @@ async def run_until_signal(copy: Awaitable[None]) -> None:
     """The first signal lets the shards commit. The second ends the process, which is as safe as a crash."""
     task = asyncio.current_task()
     assert task is not None
+    task.get_loop().set_exception_handler(report_loop_error)
 
     def stop_copy() -> None:
         if task.cancelling():

@@ -49,6 +49,7 @@ from node.execution.workers.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
+from node.logs import report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
@@ -201,6 +202,7 @@ def exit_with_parent(parent: int) -> None:
 
 async def serve_node(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
+    loop.set_exception_handler(report_loop_error)
     schedule_garbage_sweeps(loop.call_later)
     await loop.create_unix_connection(NodeConnection, sock=sock)
     await asyncio.Event().wait()
