@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from collect_node.plugin import Permanent
 from plugins.migration.record import MigrationRecord, RecordTable, SuspendedRule, is_postgresql
+from plugins.mysql.dialect import Mysql
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.plan import Finding, StructurePlan, TablePair
 from plugins.table_names import ALL_SCHEMAS
@@ -143,7 +144,7 @@ async def _rename_tables(db: Database, tables: Sequence[TablePair], *, for_load:
 
 
 async def _list_active_rules(db: Database, plan: StructurePlan) -> list[SuspendedRule]:
-    if not is_postgresql(db):
+    if isinstance(db, Mysql):
         names = {table.sink for table in plan.tables}
         return [*await _list_mysql_keys(db, names), *await _list_mysql_triggers(db, names)]
     quoted = [db.quote_table(*locate_sink_table(db, table)) for table in plan.tables]
@@ -160,13 +161,13 @@ async def _list_active_rules(db: Database, plan: StructurePlan) -> list[Suspende
     ]  # fmt: skip
 
 
-async def _list_mysql_keys(db: Database, tables: set[str]) -> list[SuspendedRule]:
+async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
     rules = []
     for table, name, parent in await db.fetch_rows(_MYSQL_KEYS):
         if tables.isdisjoint((table, parent)):
             continue
         quoted = db.quote_name(table)
-        [[_, text]] = await db.fetch_rows(f"SHOW CREATE TABLE {quoted}")
+        _, text, *_ = (await db.fetch_definition("TABLE", quoted)).values()
         start = f"CONSTRAINT {db.quote_name(name)} FOREIGN KEY "
         clauses = [line.strip().removesuffix(",") for line in text.split("\n") if line.strip().startswith(start)]
         if len(clauses) != 1:

@@ -108,6 +108,8 @@ class _SchemaWriter:
 
     def list_notes(self, tables: SourceTables) -> Iterator[Finding]:
         message = "the application's own SQL, and the types that it expects, may need changes"
+        if self.is_mysql:
+            message += "; accents and trailing spaces now count in all comparisons, checks and unique keys"
         remedy = "if the application supports PostgreSQL, let it create its tables in the sink first"
         yield Finding("note", "translated", "", message, remedy)
         columns = {

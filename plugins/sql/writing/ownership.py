@@ -152,9 +152,9 @@ class TableOwnership(SinkPart):
         own = self.get_claimed_columns(name, TableClaim.CREATED) | self.get_claimed_columns(name, TableClaim.WROTE)
         columns = await self.schemas.describe_columns(name)
         others = [column.name for field, column in columns.items() if field not in own and field != DELETED_AT]
-        return await self._select_filled_columns(name, await self._drop_computed_columns(name, others))
+        return await self._select_filled_columns(name, await self._select_manual_columns(name, others))
 
-    async def _drop_computed_columns(self, name: str, columns: Sequence[str]) -> list[str]:
+    async def _select_manual_columns(self, name: str, columns: Sequence[str]) -> list[str]:
         """Return the columns that the database does not fill by itself."""
         if not columns:
             return []
@@ -225,7 +225,7 @@ class TableOwnership(SinkPart):
             return
         new = self._select_new_fields(name, fields) - {DELETED_AT}
         columns = [column.name for field, column in (await self.schemas.describe_columns(name)).items() if field in new]
-        manual = await self._drop_computed_columns(name, columns)
+        manual = await self._select_manual_columns(name, columns)
         if filled := await self._select_filled_columns(name, columns if overwrites else manual):
             await self.refresh_claims(name)  # another shard may have begun to write them
             filled = [column for column in filled if self._select_new_fields(name, [column])]

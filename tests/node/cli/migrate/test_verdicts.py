@@ -18,7 +18,6 @@ from tests.node.cli.migrate.conftest import (
     start_migration,
 )
 from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.repetitions import IS_CAMPAIGN
 
 FORUM = (
     "CREATE TABLE Topics (id int AUTO_INCREMENT PRIMARY KEY, title varchar(40), views int)",
@@ -140,7 +139,8 @@ def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: 
     assert dump_database(sink, "--schema-only") == structure
 
 
-@pytest.mark.parametrize("follows", [False, True] if IS_CAMPAIGN else [False])
+@pytest.mark.parametrize("follows", [False, True])
+@pytest.mark.campaign("True")
 def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str, follows: bool) -> None:
     source = ScratchDatabase(mariadb)
     source.run(*FORUM, *FORUM_ROWS)
