@@ -6,6 +6,7 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
     check_migrations follows Wagtail through all its migrations, and counts the tables that are loaded again
     check_sqlalchemy writes JSON into MySQL through SQLAlchemy
     databases        creates these databases as their applications do
+    debezium         installs and runs Kafka Connect with Debezium
     downloads        fetches Debian packages and PyPI applications, once
     oracle           reads a source and its copy with each system's own driver, and compares all values
 """
