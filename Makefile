@@ -33,7 +33,7 @@ help:
 	@echo "make check     check style, types, import rules and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba)"
+	@echo "make servers   install ClickHouse, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba and Maven)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -60,7 +60,13 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-frames/ready
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-frames/ready .kafka-server/ready
+
+.kafka-server/ready: tests/plugins/kafka/pom.xml
+	@command -v mvn >/dev/null || { echo "make servers needs Java 17 and Maven for Kafka: apt-get install maven"; exit 1; }
+	rm -rf $(@D)
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory=$(abspath $(@D))/libs
+	@touch $@
 
 .node-servers/ready: Makefile
 	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3

@@ -18,8 +18,8 @@
     tables/      the rules that all sinks with tables share
     sqlalchemy/  a source and a sink for other SQL databases
     web/         sources for web sites and feeds
-    mongodb/, rabbitmq/, redis/
-                 sources and sinks for these three systems
+    kafka/, mongodb/, rabbitmq/, redis/
+                 sources and sinks for these four systems
     transforms/  the transforms `fields`, `python` and `schema`
     starter/     the template for `collect plugins new`
     upstream     stands for a sink of the main mesh in the task of a site

@@ -40,6 +40,7 @@ SERVER_NAMES = frozenset(
     {
         "azurite",
         "clickhouse",
+        "kafka",
         "mariadb",
         "mongodb",
         "mysql",
@@ -172,6 +173,96 @@ def clickhouse(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """Yields the port. `tests.connectors.clickhouse_server.Database` creates a database there."""
     with run_clickhouse(tmp_path_factory.mktemp("clickhouse")) as port:
         yield port
+
+
+# ---- Kafka
+
+KAFKA_LISTENERS = {"PLAINTEXT": 0, "SASL_PLAINTEXT": 1, "SASL_SSL": 2, "ELSEWHERE": 3, "CONTROLLER": 4}
+"""What to add to the port of `run_kafka`. ELSEWHERE has no login, and advertises 127.0.0.2, where nothing listens."""
+KAFKA_SETTINGS = (
+    "process.roles=broker,controller",
+    "node.id=1",
+    "controller.listener.names=CONTROLLER",
+    "log.dirs=data",
+    "auto.create.topics.enable=false",
+    "group.initial.rebalance.delay.ms=0",
+    "offsets.topic.num.partitions=1",
+    "offsets.topic.replication.factor=1",
+    "transaction.state.log.num.partitions=1",
+    "transaction.state.log.replication.factor=1",
+    "transaction.state.log.min.isr=1",
+    "log.cleaner.dedupe.buffer.size=2000000",
+    "log.index.size.max.bytes=100000",
+    "broker.heartbeat.interval.ms=500",
+    "num.network.threads=1",
+    "num.io.threads=2",
+    "sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512",
+    "ssl.keystore.type=PEM",
+    "ssl.keystore.location=broker.pem",
+)
+KAFKA_LOGINS = """KafkaServer {
+    org.apache.kafka.common.security.plain.PlainLoginModule required user_collect="secret";
+    org.apache.kafka.common.security.scram.ScramLoginModule required;
+};"""
+
+
+@contextlib.contextmanager
+def run_kafka(folder: Path, *settings: str, port: int = 0) -> Iterator[str]:
+    """Apache's broker. Yields its URL without a topic. To restart it, give the same folder and port.
+
+    It has the ports of `KAFKA_LISTENERS`. The user collect has the password secret, with PLAIN and both kinds of SCRAM.
+    The certificate is `cert.pem` in the folder, and is valid for 127.0.0.1. Topics are not created automatically.
+    """
+    from confluent_kafka.admin import AdminClient
+
+    java = [find_program("java"), "-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
+    if not (ROOT / ".kafka-server/ready").exists():
+        pytest.skip("Kafka is not installed: run `make servers`")
+    java += ["-cp", f"{ROOT}/.kafka-server/libs/*", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
+    port = port or reserve_ports(len(KAFKA_LISTENERS))
+    listeners = ",".join(f"{name}://127.0.0.1:{port + offset}" for name, offset in KAFKA_LISTENERS.items())
+    protocols = [f"{name}:{name if name.startswith('SASL') else 'PLAINTEXT'}" for name in KAFKA_LISTENERS]
+    addresses = (
+        f"listeners={listeners}",
+        f"advertised.listeners={listeners.replace('ELSEWHERE://127.0.0.1', 'ELSEWHERE://127.0.0.2')}",
+        f"listener.security.protocol.map={','.join(protocols)}",
+        f"controller.quorum.voters=1@127.0.0.1:{port + KAFKA_LISTENERS['CONTROLLER']}",
+    )
+    (folder / "broker.properties").write_text("\n".join((*KAFKA_SETTINGS, *addresses, *settings)))
+    if not (folder / "data").exists():
+        _prepare_kafka_folder(folder, java)
+
+    def probe() -> None:
+        socket.create_connection(("127.0.0.1", port), 1).close()
+        with AdminClient({"bootstrap.servers": f"127.0.0.1:{port}", "log_level": 0}) as admin:
+            assert admin.list_topics(timeout=5).brokers
+
+    command = [*java, "-Djava.security.auth.login.config=logins.conf", "kafka.Kafka", "broker.properties"]
+    with run_server(command, folder, probe):
+        yield f"kafka://127.0.0.1:{port}"
+
+
+def _prepare_kafka_folder(folder: Path, java: Sequence[str]) -> None:
+    certify = [find_program("openssl"), "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    certify += ["-nodes", "-keyout", "key.pem", "-out", "cert.pem", "-subj", "/CN=kafka"]
+    subprocess.run([*certify, "-addext", "subjectAltName=IP:127.0.0.1"], check=True, capture_output=True, cwd=folder)
+    (folder / "broker.pem").write_text((folder / "key.pem").read_text() + (folder / "cert.pem").read_text())
+    (folder / "logins.conf").write_text(KAFKA_LOGINS)
+    prepare = [*java, "kafka.tools.StorageTool", "format", "-t", "AAAAAAAAAAAAAAAAAAAAAg", "-c", "broker.properties"]
+    for bits in (256, 512):
+        prepare += ["--add-scram", f"SCRAM-SHA-{bits}=[name=collect,password=secret]"]
+    subprocess.run(prepare, check=True, capture_output=True, cwd=folder)
+
+
+@pytest.fixture(scope="session")
+def kafka_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("kafka")
+
+
+@pytest.fixture(scope="session")
+def kafka(kafka_folder: Path) -> Iterator[str]:
+    with run_kafka(kafka_folder) as url:
+        yield url
 
 
 # ---- MongoDB

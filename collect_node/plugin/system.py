@@ -18,6 +18,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     - `source`, `sink`: the names of the plugins that a URL selects. One of them may be empty.
     - `changes`: the source that follows its log, for `collect copy --follow`. `other_sources`: any further sources.
     - `table_option`: the option in which the plugins take the name of a table. It is empty if there are no tables.
+    - `path_names_table`: the path of a URL may name one table, as `--table` and `--sink-table` do.
     - `password_variable`: the environment variable in which commands look for the password. If it is empty, they take
       a password only from the URL. `password_file`: the file that they read next, as messages name it.
     - `probe_options`: values for the required options of the source, with which a connection is tested. A system
@@ -38,6 +39,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     changes: str = ""
     other_sources: tuple[str, ...] = ()
     table_option: str = ""
+    path_names_table: bool = False
     password_variable: str = ""
     password_file: str = "~/.netrc"  # noqa: S105 -- the name of a file
     probe_options: dict[str, Any] = {}

@@ -6,7 +6,7 @@ The scheme of a URL chooses the system, which names its plugins. For files, on d
 import re
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from collect_node.plugin import System
 from node.systems import load_systems
@@ -65,6 +65,12 @@ def find_system(address: str) -> System | None:
     """Return the system that the scheme of a URL names; None for a path, a file store or an unknown scheme."""
     scheme = get_scheme(address)
     return load_systems().find_by_scheme(scheme) if scheme else None
+
+
+def find_url_table(address: str) -> str:
+    """Return the table that the path of a URL names; "" if it has no path, or if that is a database."""
+    system = find_system(address)
+    return unquote(urlsplit(address).path).strip("/") if system is not None and system.path_names_table else ""
 
 
 def uses_sqlalchemy(address: str) -> bool:

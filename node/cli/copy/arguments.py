@@ -138,6 +138,7 @@ def resolve_address(role: str, address: str) -> ConnectionSpec:
 
 def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry) -> DraftTask:
     """Build the task. Its credentials become secrets. Raises UsageError."""
+    arguments = _take_url_tables(arguments, connections)
     source_format = arguments.source_format or detect_member_format(connections["source"].url)
     source = _build_endpoint("source", connections["source"], source_format)
     sink = _build_endpoint("sink", connections["sink"], arguments.sink_format)
@@ -189,6 +190,18 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft
+
+
+def _take_url_tables(arguments: CopyArguments, connections: dict[str, ConnectionSpec]) -> CopyArguments:
+    """Treat a table in the path of a URL like one that `--table` or `--sink-table` names."""
+    source_table = addresses.find_url_table(connections["source"].url)
+    sink_table = addresses.find_url_table(connections["sink"].url)
+    if source_table and arguments.tables:
+        raise UsageError(f"the source names {source_table} already; remove that from its URL, or leave out --table")
+    if sink_table and arguments.sink_table:
+        raise UsageError(f"the sink names {sink_table} already; remove that from its URL, or leave out --sink-table")
+    tables = (source_table,) if source_table else arguments.tables
+    return dataclasses.replace(arguments, tables=tables, sink_table=sink_table or arguments.sink_table)
 
 
 def _add_expressions(task: Table, arguments: CopyArguments) -> None:

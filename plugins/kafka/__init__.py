@@ -1,0 +1,10 @@
+"""Apache Kafka as source and sink.
+
+    system       describes its URLs to commands, connections and the web page
+    options      the options that all plugins share, and the configuration of a client that follows from them
+    connection   creates clients, asks the cluster about topics and offsets, and explains errors
+    resolver     applies the network rules to each broker that a client connects to
+
+May import the modules directly below `plugins`. The driver is in the extra `kafka`. It is imported when a plugin
+connects.
+"""

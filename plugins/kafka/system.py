@@ -1,0 +1,14 @@
+"""Describes Kafka for commands, connections and the web page."""
+
+from collect_node.plugin import System
+
+SYSTEM = System(
+    title="Kafka",
+    ports={"kafka": 9092, "kafkas": 9093},
+    table_option="topic",
+    path_names_table=True,
+    path_title="Topic",
+    password_variable="KAFKA_PASSWORD",
+    icon="queue",
+    colour="grey",
+)
