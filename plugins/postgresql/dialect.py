@@ -185,7 +185,8 @@ class Postgresql(ServerDatabase):
         self._queued_bytes = 0
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
-        self._lock_key = _hash_target(settings.target) if settings.target else 0
+        target = settings.target or settings.inspected_target
+        self._lock_key = _hash_target(target) if target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
 
     async def connect(self) -> Self:
@@ -1063,9 +1064,10 @@ _END_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = {key} AND database = datid
   AND usename = session_user AND datname = current_database()
-  AND wait_event_type = 'Client' AND state_change < now() - interval '{seconds} s'"""
+  AND state = 'active' AND wait_event_type = 'Client' AND state_change < now() - interval '{seconds} s'"""
 """Ends the transactions of sinks with the same target that have stalled in the middle of a statement, for example
-during COPY. No timeout of the server applies while it waits for the rest of a statement.
+during COPY. No timeout of the server applies while it waits for the rest of a statement. A mere count that stalls
+after the server has parsed it keeps its lock too, which blocks each later ALTER TABLE.
 """
 _COLUMN_RULES = f"""
 SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'

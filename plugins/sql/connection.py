@@ -167,11 +167,12 @@ async def connect_database(
     context: PluginContext,
     *,
     target: str = "",
+    inspected_target: str = "",
     pooled: bool = True,
     replication: bool = False,
     allow_hidden_rows: bool = False,
 ) -> Database:
-    """Connect to the database of the options. `target`, `replication`: see `ConnectionSettings`.
+    """Connect to the database of the options. `target`, `inspected_target`, `replication`: see `ConnectionSettings`.
 
     Without `pooled` the connection is a new one, and is never used again. Use that if its session may be changed, for
     example by a query of the user. `allow_hidden_rows`: accept row-level security whatever the options say.
@@ -187,6 +188,7 @@ async def connect_database(
         tls=options.tls,
         timeout=options.timeout,
         target=target,
+        inspected_target=inspected_target,
         route=get_route(context.network),
         replication=replication,
         alert=context.alert if url.path else None,
@@ -198,10 +200,17 @@ async def connect_database(
     connect = functools.partial(_open_connection, settings, context.network)
     if context.shared is None:
         return await connect()
-    key = (ConnectionPool, context.network, replace(settings, target="", excludes_child_rows=False), bool(target))
+    common = replace(settings, target="", inspected_target="", excludes_child_rows=False)
+    key = (ConnectionPool, context.network, common, bool(target))
     if key not in context.shared:
         context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target))
     return await db.use_pool(context.shared[key])
+
+
+async def connect_sink_reader(context: PluginContext, *, allow_hidden_rows: bool = False) -> Database:
+    """Connect to read the tables of a sink. If the connection stalls, a writer of that sink may end it."""
+    target = name_target(context.options.schema, context.options.table)
+    return await connect_database(context, inspected_target=target, allow_hidden_rows=allow_hidden_rows)
 
 
 async def _open_connection(settings: ConnectionSettings, network: Network | None) -> Database:

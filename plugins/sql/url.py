@@ -235,6 +235,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     `address`: the host's address, if `[network]` has checked it. `file`: where `url.path` is on this machine.
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
+    `inspected_target`: the `target` of a sink that only reads its tables on this connection.
     `route`: the SSH tunnel and the TLS files of a named connection.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     `allow_hidden_rows`: row-level security may hide rows; see `plugins.row_security`.
@@ -248,6 +249,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     tls: Tls = "auto"
     timeout: float = 600.0
     target: str = ""
+    inspected_target: str = ""
     route: Route = DIRECT
     replication: bool = False
     alert: RaiseAlert | None = None

@@ -76,6 +76,7 @@ from plugins.sql.connection import (
     OPERATIONAL_OPTIONS,
     SqlTableOptions,
     connect_database,
+    connect_sink_reader,
     list_database_files,
     name_target,
 )
@@ -429,14 +430,14 @@ class SqlSink(
 
     async def read_definitions(self) -> Definitions:
         table = None if "{stream}" in self.options.table else self.options.table
-        db = await connect_database(self.context)
+        db = await connect_sink_reader(self.context)
         try:
             return await read_selected_definitions(db, self.options.schema, table)
         finally:
             await db.close()
 
     async def list_copies(self, task: str) -> Sequence[str]:
-        db = await connect_database(self.context)
+        db = await connect_sink_reader(self.context)
         try:
             async with db.transaction(read_only=True):
                 return await StoredTargets(db, await locate_state(db, self.options.schema), task).list_targets()
@@ -448,7 +449,7 @@ class SqlSink(
         name = self.options.table
         if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             return SinkContent()
-        db = await connect_database(self.context, allow_hidden_rows=True)
+        db = await connect_sink_reader(self.context, allow_hidden_rows=True)
         try:
             table = await db.describe_table(schema, name)
             where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
@@ -515,7 +516,10 @@ class SqlSink(
         if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             yield None
             return
-        db = await connect_database(self.context, target=name_target(options.schema, name) if writes else "")
+        if writes:
+            db = await connect_database(self.context, target=name_target(options.schema, options.table))
+        else:
+            db = await connect_sink_reader(self.context)
         try:
             state = StateTables(db, await locate_state(db, options.schema), copy.task, name, site=self.context.site)
             schemas = SchemaManager(db, self.context)

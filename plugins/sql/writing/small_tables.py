@@ -23,7 +23,7 @@ from collect_node.plugin import CollectError, Field, Permanent, PluginContext, P
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plugin.runs import Publication, decide_publication, encode_position
 from plugins.capabilities import InspectedTable, SmallRun
-from plugins.sql.connection import connect_database, name_target
+from plugins.sql.connection import connect_sink_reader, name_target
 from plugins.sql.database import Column, Database, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
@@ -361,7 +361,7 @@ async def inspect_tables(
     schema = context.options.schema
     if (path := context.options.parsed_url.path) and not context.roots.resolve(path).exists():
         return dict.fromkeys(names, InspectedTable(SinkContent()))
-    db = await connect_database(context, allow_hidden_rows=True)
+    db = await connect_sink_reader(context, allow_hidden_rows=True)
     try:
         async with db.transaction(read_only=True):
             place = await locate_state(db, schema)

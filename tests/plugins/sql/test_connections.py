@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
+from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.testing import make_context
 from plugins.mysql.binlog_stream import BinlogStream
 from plugins.option_decoding import OptionErrors, decode_options
+from plugins.sql.connection import name_target
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase
@@ -131,6 +133,56 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
     assert any(waits)
     for step in steps:
         assert sorted(row["id"] for row in base.read_table(f"t{step}")) == [1, 2, 3]
+
+
+async def test_the_count_of_a_frozen_host_does_not_block_a_takeover(
+    postgresql: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The host freezes at each step of counting its copy. The next one must add a column to that table."""
+    monkeypatch.setattr("plugins.postgresql.dialect.CLEANUP_TIMEOUT", DEADLINE)
+    base = ScratchDatabase(postgresql)
+    copy = CopyContext(task="t", mode="append")
+    blocked = set[str]()
+
+    async def add_column(table: str) -> None:
+        settings = ConnectionSettings(url=parse_database_url(base.url), target=name_target(None, table))
+        async with contextlib.AsyncExitStack() as stack:
+            db = await settings.create_database().connect()
+            stack.push_async_callback(db.close)
+            while True:
+                try:
+                    async with db.transaction():
+                        await db.execute(f"ALTER TABLE {table} ADD added text")
+                except Retryable:
+                    blocked.add(table)
+                else:
+                    return
+
+    async def freeze(step: int) -> None:
+        relay, table = Relay(parse_database_url(base.url).port, FOR_EVER**3), f"t{step}"
+        async with relay.listen() as host, open_sink(replace_host(base, host), table) as (sink, _):
+            await commit_record(sink, 1)
+            await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=1))
+            before = relay.messages
+            assert await sink.count_copy(copy) == 1
+            await prepared.wait()
+            monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1)
+            monkeypatch.setattr("plugins.postgresql.dialect.STALL_TIMEOUT", 2)
+            relay.limit = 2 * relay.messages - before - step
+            frozen = asyncio.create_task(sink.count_copy(copy))
+            while relay.messages <= relay.limit and not frozen.done():
+                await asyncio.sleep(0.01)
+            await add_column(table)
+            frozen.cancel()
+            await asyncio.gather(frozen, return_exceptions=True)
+
+    steps = range(1, 7)
+    prepared = asyncio.Barrier(len(steps))
+    async with asyncio.timeout(FOR_EVER):
+        await asyncio.gather(*map(freeze, steps))
+    assert blocked
+    for step in steps:
+        assert base.read_table(f"t{step}") == [{"id": 1, "added": None}]
 
 
 async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
