@@ -4,6 +4,7 @@ client       the asynchronous client: one method for each operation of the API
 blocking     the synchronous client, which wraps the asynchronous one
 runs         waits for runs, and sums up their results
 task_files   reads task files
+variables    fills their variables from the environment
 copying      `copy` and `read`
 child        runs `collect copy` in a child process
 sending      reads the Python data of a `copy` once, and sends it to the child

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from collect_node.client.errors import InvalidInput
+from collect_node.client.variables import fill_variables
 from collect_node.schema.spec import TaskSpec
 
 FORMATS = {".toml": "TOML", ".yaml": "YAML", ".yml": "YAML", ".json": "JSON"}
@@ -72,7 +73,7 @@ def convert_object(value: object) -> object:
 def parse_task_file(name: str, text: str) -> list[dict[str, Any]]:
     """Parse the text of the file `name`. A JSON list, or several YAML documents, are several tasks.
 
-    Raises InvalidInput with the location of the error.
+    Its variables are filled from the environment. Raises InvalidInput with the location of the error.
     """
     kind = FORMATS.get(Path(name).suffix.lower()) or _guess_format(text)
     try:
@@ -84,7 +85,7 @@ def parse_task_file(name: str, text: str) -> list[dict[str, Any]]:
         raise InvalidInput(f"{name}: YAML needs another package; use `pip install pyyaml`, or write TOML") from None
     if not tasks or not all(isinstance(task, dict) for task in tasks):
         raise InvalidInput(f"{name}: a task file is a table with a source and a sink, or a list of such tables")
-    return [_embed_manifest(task, Path(name).parent) for task in tasks]
+    return [_embed_manifest(fill_variables(task, os.environ, name), Path(name).parent) for task in tasks]
 
 
 def list_sink_tasks(table: dict[str, Any]) -> list[dict[str, Any]]:

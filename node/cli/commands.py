@@ -59,7 +59,7 @@ COMMANDS = {
     "migrate": "migrate.command:migrate_database",
     "top": "cluster.mesh:watch_meshes",
     "open": "access.login:open_page",
-    "task apply": "tasks.change:apply_files",
+    "task apply": "tasks.apply:apply_files",
     "task set": "tasks.change:set_fields",
     "task watch": "tasks.watch:watch_tasks",
     "task wait": "tasks.watch:wait_for_task",

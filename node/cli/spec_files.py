@@ -1,12 +1,13 @@
-"""Reads task files in TOML, YAML or JSON, from a path or standard input."""
+"""Reads task files in TOML, YAML or JSON, from a path, a folder or standard input."""
 
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from collect_node.client.errors import InvalidInput
-from collect_node.client.task_files import parse_task_file
+from collect_node.client.task_files import FORMATS, parse_task_file
 from node.cli.failures import UsageError
 from node.spec.dependencies import describe_cycle, sort_tasks
 
@@ -15,10 +16,41 @@ Specs = list[tuple[str, dict[str, Any]]]
 
 
 def read_spec_files(names: Sequence[str], command: str) -> Specs:
-    """Read the tasks in all files that were given to `command`."""
+    """Read the tasks in all files and folders that were given to `command`. UsageError names every faulty file."""
     if not names:
         raise UsageError(f"name a task file, such as: collect {command} task.toml (- reads standard input)")
-    return _sort_by_dependencies([spec for name in names for spec in read_specs(name)])
+    specs: Specs = []
+    errors = []
+    for file in (file for name in names for file in _list_task_files(name)):
+        try:
+            specs += read_specs(file)
+        except UsageError as error:
+            errors.append(str(error))
+    if errors:
+        raise UsageError("\n".join(errors))
+    return _sort_by_dependencies(specs)
+
+
+def is_folder(name: str) -> bool:
+    return name != "-" and Path(name).is_dir()
+
+
+def _list_task_files(name: str) -> list[str]:
+    """List a file, or the task files in a folder and its subfolders, except for names that begin with `.` or `_`."""
+    if not is_folder(name):
+        return [name]
+
+    def refuse_folder(error: OSError) -> None:
+        raise UsageError(f"{error.filename}: cannot be read: {error.strerror}")
+
+    files = []
+    for folder, subfolders, names in os.walk(name, onerror=refuse_folder, followlinks=True):
+        subfolders[:] = sorted(inner for inner in subfolders if not inner.startswith((".", "_")))
+        paths = (Path(folder, inner) for inner in sorted(names) if not inner.startswith((".", "_")))
+        files += [str(path) for path in paths if path.suffix.lower() in FORMATS]
+    if not files:
+        raise UsageError(f"{name}: the folder has no task file; their names end in {', '.join(FORMATS)}")
+    return files
 
 
 def _sort_by_dependencies(specs: Specs) -> Specs:

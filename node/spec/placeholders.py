@@ -18,7 +18,7 @@ _REQUEST_VARIABLE = re.compile(r"\$\{[A-Z][A-Z0-9_]*(:-[^{}]*)?\}")
 _VARIABLE = re.compile(r"\$\{[^{}]*\}|\{\{[^{}]*\}\}")
 _PLACEHOLDER = re.compile(r"\{\s*[^\W\d][\w.-]*\s*(:[^{}]*)?\}")
 _SHELL_VARIABLE = re.compile(r"(?<![^/@:])\$[A-Z][A-Z0-9_]+\b|%\(\w+\)s")
-_REMEDY = "write the value itself, since task files have no variables; use a connection or a secret for what varies"
+_REMEDY = "write the value itself; only `collect` and the Python client fill in variables, as ${NAME} in a task file"
 
 
 def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointer: str, problems: SpecProblems) -> None:

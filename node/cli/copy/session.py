@@ -19,6 +19,7 @@ import uvloop
 from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
+from collect_node.client.variables import escape_variables
 from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopyFailure, CopyResult
@@ -290,7 +291,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     roots = relate_paths(draft)
     steps = list_mesh_steps(draft, roots, file)
     try:
-        text = format_task_file(draft.table)
+        text = escape_variables(format_task_file(draft.table))
     except ValueError as error:
         raise UsageError(f"--save: {error}; leave that --set out") from None
     try:

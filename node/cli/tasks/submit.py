@@ -67,7 +67,7 @@ def submit_tasks(
         collect submit --bulk tasks.jsonl
 
     Args:
-        files: Task files. Use - for standard input.
+        files: Task files, or folders of them. Use - for standard input.
         bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
         durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits

@@ -182,7 +182,7 @@ def test_apply_submits_a_new_task_and_changes_a_known_one(mesh: RunningNode, cap
     assert show_task(capsys, "applied")["run"]["state"] == "succeeded"
     assert "no name" in run_cli(capsys, "task", "apply", write_file("x.json", "{}"), code=2)[1]
     wrong = write_task("wrong", mode="fll")
-    assert "/mode" in run_cli(capsys, "task", "apply", wrong, changed, code=3)[1]
+    assert "/mode" in run_cli(capsys, "task", "apply", wrong, changed, code=2)[1]
 
 
 def test_a_plan_says_what_a_submit_would_do_and_changes_nothing(mesh: RunningNode, capsys: Capture) -> None:

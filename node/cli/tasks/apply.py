@@ -1,0 +1,212 @@
+"""`collect task apply`: makes the tasks of a mesh match task files.
+
+All tasks are checked, and the user is asked about all losses, before the first task is changed.
+"""
+
+import sys
+from functools import partial
+from typing import Annotated, Any, Literal
+
+import msgspec
+from cyclopts import Parameter
+
+from collect_node import AsyncClient, ProblemError
+from collect_node.schema.losses import Loss, describe_losses
+from collect_node.site_status import format_names, format_summary
+from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
+from node.cli.inputs import confirm_losses
+from node.cli.output import format_changes, print_items, print_warning
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    Yes,
+    call_mesh,
+    report_refusals,
+    send_confirmed,
+)
+from node.cli.spec_files import Specs, is_folder, read_spec_files
+from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
+from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
+
+
+class TaskPlan(msgspec.Struct, kw_only=True):
+    """What applying one task would do. `lost_sites`: those that run it now, but do not match its new `sites`."""
+
+    name: str
+    tenant: str
+    action: Literal["create", "change", "none"]
+    changes: dict[str, tuple[Any, Any]] = {}
+    effects: list[str] = []
+    warnings: list[str] = []
+    losses: list[Loss] = []
+    lost_sites: list[str] = []
+
+
+def apply_files(
+    *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
+    plan: Flag = False,
+    check: Flag = False,
+    reload: Flag = False,
+    yes: Yes = False,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Make tasks match their files: submit new tasks, and change those that exist.
+
+    All files are checked first, and one error changes nothing. A task without a file is never deleted.
+    A changed task keeps its cursor and what it has collected, unless you change what it collects. It then starts
+    over, and you are asked first if that would drop rows which the source may no longer have.
+    The changes apply from its next run; `collect run` starts one.
+    For example:
+
+        collect task apply weather.toml
+        collect task apply tasks/ --plan
+
+    Args:
+        files: Task files, or folders of them. Each task needs a name. Use - for standard input.
+        plan: Show what would change, and change nothing. Exit code 1: a change would need --yes.
+        check: As --plan, but with exit code 3 if a task would be created or changed.
+        reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
+    """
+    if output != "table" and not (plan or check):
+        raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
+    specs = read_spec_files(files, "task apply")
+    tasks = _list_named_tasks(specs)
+    plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks))
+    if refused:
+        code = report_refusals(refused, len(refused))
+        print("nothing was changed", file=sys.stderr)
+        return code
+    losses = [] if reload else [loss for task in plans for loss in task.losses]
+    if plan or check:
+        _print_plans(plans, output, reload=reload)
+        code = _judge_plans(plans, needs_confirmation=bool(losses) and not yes, check=check)
+    else:
+        for task in plans:
+            if task.lost_sites:
+                confirm_unassignment([task.name], task.lost_sites, yes=yes)
+        confirm_losses(losses, yes=yes)
+        confirmed = {(task.tenant, task.name) for task in plans if yes or (losses and task.losses)}
+        refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
+        code = report_refusals(refused, len(tasks))
+    call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
+    return code
+
+
+def _identify_task(spec: dict[str, Any]) -> tuple[str, str]:
+    return str(spec.get("tenant", "default")), spec["name"]
+
+
+def _list_named_tasks(specs: Specs) -> Specs:
+    """Return one task for each sink. Raises UsageError if a name is missing, or is used twice."""
+    labels: dict[tuple[str, str], str] = {}
+    for label, spec in specs:
+        if not isinstance(spec.get("name"), str):
+            remedy = "add one, or begin the name of a file that is not a task with _"
+            raise UsageError(f"{label}: the task has no name, so it cannot be found again; {remedy}")
+        if (first := labels.setdefault(_identify_task(spec), label)) != label:
+            raise UsageError(sanitize_text(f"{first} and {label} both define the task {spec['name']}; rename one"))
+    return [task for label, spec in specs for task in expand_sinks(label, spec)]
+
+
+async def _plan_tasks(tasks: Specs, client: AsyncClient) -> tuple[list[TaskPlan], list[CommandError]]:
+    """Return the plans of the valid tasks, and the refusals of the others. `tasks`: upstream tasks first."""
+    plans: list[TaskPlan] = []
+    refused = []
+    for label, spec in tasks:
+        try:
+            plans.append(await _plan_task(client, spec, plans))
+        except ProblemError as error:
+            refused.append(build_refusal_error(label, error.problem))
+    return plans, refused
+
+
+async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[TaskPlan]) -> TaskPlan:
+    """The node compares `after` with the stored tasks. So it does not know what the `earlier` plans change."""
+    tenant, name = _identify_task(spec)
+    if (stored := await client.find_task_by_spec(spec)) is None:
+        (new,) = await client.plan_task(spec)
+        missing = tuple(f"waits for the task {task.name.partition('.')[0]}," for task in earlier)
+        warnings = [warning for warning in new.warnings if not warning.startswith(missing)]
+        return TaskPlan(name=name, tenant=tenant, action="create", warnings=warnings)
+    if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
+        # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
+        edit = await client.plan_edit(stored.id, {key: value for key, value in spec.items() if key != "after"})
+        edit.changes = {pointer: values for pointer, values in edit.changes.items() if not pointer.startswith("/after")}
+        if stored.spec.get("after") != spec["after"]:
+            edit.changes["/after"] = (stored.spec.get("after"), spec["after"])
+    else:
+        edit = await client.plan_edit(stored.id, spec)
+    sites = await client.list_sites(task=stored.id, tenant=tenant) if "sites" in spec else []
+    return TaskPlan(
+        name=name,
+        tenant=tenant,
+        action="change" if edit.changes else "none",
+        changes=edit.changes,
+        effects=edit.effects,
+        warnings=edit.warnings,
+        losses=edit.losses,
+        lost_sites=[site.name for site in sites if not spec["sites"].items() <= site.labels.items()],
+    )
+
+
+def _print_plans(plans: list[TaskPlan], output: Output, *, reload: bool) -> None:
+    if output != "table":
+        print_items(plans, lambda task: {"name": task.name, "tenant": task.tenant, "action": task.action}, output)
+        return
+    verdicts = {"create": "would be submitted", "change": "would change", "none": "unchanged"}
+    for task in plans:
+        details = [*format_changes(task.changes), *task.effects]
+        if task.losses and reload:
+            details.append("with --reload, its rows are updated by key instead, and none is deleted")
+        elif task.losses:
+            details += describe_losses(task.losses).split("\n")
+        if task.lost_sites:
+            details.append(f"{format_names(task.lost_sites)} would no longer run it")
+        print("\n  ".join(map(sanitize_text, [f"{task.name}: {verdicts[task.action]}", *details])))
+        for warning in task.warnings:
+            print_warning(f"{task.name}: {warning}")
+
+
+def _judge_plans(plans: list[TaskPlan], *, needs_confirmation: bool, check: bool) -> int:
+    """Return the exit code of a dry run."""
+    if needs_confirmation:
+        print("these changes destroy data, so they need --yes, or a confirmation in a terminal", file=sys.stderr)
+        return FAILED
+    return PARTLY if check and any(task.action != "none" for task in plans) else OK
+
+
+async def _apply_tasks(
+    client: AsyncClient, tasks: Specs, confirmed: set[tuple[str, str]], *, reload: bool
+) -> list[CommandError]:
+    async def apply_task(spec: dict[str, Any]) -> None:
+        send = partial(client.apply_task, spec, reload=reload)
+        before, after = await send_confirmed(send, yes=_identify_task(spec) in confirmed)
+        await fetch_site_summaries(client, [after])
+        name = sanitize_text(after.name or after.id)
+        if before:
+            print_task_changes(before, after)
+        else:
+            print(f"{name}: submitted")
+            print_task_warnings(after)
+        if after.sites and after.sites.count:
+            print(f"{name}: runs at {format_summary(after.sites)}")
+
+    _, refused = await send_each_spec(tasks, apply_task)
+    return refused
+
+
+async def _report_other_tasks(client: AsyncClient, specs: Specs, *, has_folder: bool) -> None:
+    """Name the tasks that keep running although they have no file: removed sinks, and for a folder all others."""
+    for label, spec in specs:
+        for warning in await client.check_removed_sinks(spec, label):
+            print_warning(warning)
+    known = {_identify_task(spec) for _, spec in specs}
+    for tenant in sorted({tenant for tenant, _ in known if has_folder}):
+        page = await client.list_tasks(name="?*", tenant=tenant, sort="name", limit=1000)
+        names = dict.fromkeys((task.name or "").partition(".")[0] for task in page.items)
+        if others := [name for name in names if (tenant, name) not in known]:
+            text = f"without a file here, and left alone: {format_names(others)}; `collect task delete` removes a task"
+            print(sanitize_text(text), file=sys.stderr)
