@@ -527,6 +527,7 @@ class Coverage(msgspec.Struct, kw_only=True):
     are sorted, include their start and exclude their end.
 
     `span` reaches over all that was collected or requested, and `missing` has the gaps in it.
+    `streams`: if each stream has a cursor of its own, these cursors by the name of the stream.
     """
 
     task: str
@@ -536,6 +537,7 @@ class Coverage(msgspec.Struct, kw_only=True):
     gaps: list[list[Any]]
     overlaps: list[list[Any]]
     cursor: Any = None
+    streams: dict[str, Any] = {}
     span: list[Any] | None = None
     missing: list[list[Any]] = []
 

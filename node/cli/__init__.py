@@ -13,6 +13,7 @@ the file of each command. The commands are in `copy/`, `diff/`, `migrate/`, `tas
     passwords       the caller's passwords and defaults for a URL
     ssh             the key and the checked host key of an SSH tunnel or an SFTP server
     text_files      reads keys and certificates
+    hosts           the server that a source or sink names, and its private addresses
     startup         waits for a node that is starting on this host
     output          prints tables, JSON, CSV and warnings
     failures        exit codes, errors of commands, and problems as text

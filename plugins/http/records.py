@@ -1,5 +1,6 @@
 """Finds the records in a document: a list of objects, one object, a table of rows, or a list for each column."""
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +13,7 @@ from plugins.http.selector import Selector
 _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
 _STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"})
 """The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
+_COLUMN_KEYS = frozenset({"columns", "fields", "header", "headers"})
 
 
 def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> list[Any]:
@@ -36,13 +38,33 @@ def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> lis
         )
     if _is_columnar(selected):
         return [dict(zip(selected, row, strict=True)) for row in zip(*selected.values(), strict=True)]
-    if not path.path and (lists := list(_find_record_lists(selected))):
-        raise Permanent(
-            f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set "
-            f'records = "{lists[0]}", or records = "@" if the whole object is one record',
-            code="records",
-        )
+    if not path.path and (lists := dict(_find_lists(selected))):
+        _require_single_record(response, selected, lists)
     return [selected]
+
+
+def _require_single_record(response: HttpResponse, document: dict[str, Any], lists: dict[str, list[Any]]) -> None:
+    """Raise Permanent if one of the lists seems to hold the records, and suggest the longest.
+
+    Lists of lists are rows only beside a list of their columns, or beside other lists of records. A record may have
+    such a value too, for example the coordinates of a line.
+    """
+    columns = next((value for key, value in document.items() if key in _COLUMN_KEYS and _is_header(value)), None)
+    if columns is None and all(items and isinstance(items[0], list) for items in lists.values()):
+        return
+    best = max(lists, key=lambda name: len(lists[name]))
+    setting = f'records = "{best}"'
+    if columns is not None and lists[best] and isinstance(lists[best][0], list):
+        setting += f" and columns = {json.dumps(columns, ensure_ascii=False)}"
+    raise Permanent(
+        f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set {setting}, "
+        'or records = "@" if the whole object is one record',
+        code="records",
+    )
+
+
+def _is_header(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(name, str) for name in value)
 
 
 def split_items(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
@@ -124,10 +146,10 @@ def _is_columnar(document: dict[str, Any]) -> bool:
     return plain and len(set(map(len, values))) == 1
 
 
-def _find_record_lists(document: dict[str, Any], prefix: str = "") -> Iterator[str]:
-    """Yield the paths of lists that may hold records. This includes empty lists."""
+def _find_lists(document: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, list[Any]]]:
+    """Yield the lists that may hold records or rows, with their paths. This includes empty lists."""
     for key, value in document.items():
-        if isinstance(value, list) and (not value or isinstance(value[0], dict)):
-            yield prefix + key
+        if isinstance(value, list) and (not value or isinstance(value[0], dict | list)):
+            yield prefix + key, value
         elif isinstance(value, dict) and prefix.count(".") < 2:
-            yield from _find_record_lists(value, f"{prefix}{key}.")
+            yield from _find_lists(value, f"{prefix}{key}.")

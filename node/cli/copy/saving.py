@@ -1,23 +1,18 @@
 """Adapts the task of a copy to a mesh, and lists what the mesh needs to run it."""
 
-import contextlib
 import os
 import shlex
-import socket
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from collect_node.plugin.tree import get_fixed_prefix
 from node.cli.copy.arguments import FILE_PLUGINS, DraftTask
 from node.cli.failures import UsageError
+from node.cli.hosts import find_host, list_private_addresses
 from node.cli.local_connections import read_local_connections
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
-from plugins.files.stores.address import locate_server
-from plugins.files.stores.schemes import get_store_option
-from plugins.net import NetworkRules
 
 
 def relate_paths(draft: DraftTask) -> dict[str, Path]:
@@ -54,11 +49,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
                 steps.append(f"Unless the mesh has it, add the connection: collect connections add {connection}")
             draft.table[role] = unbind_table(table)
             continue
-        url = table.get("url") or table.get("path", "")
-        is_amazon = url.startswith("s3:") and not table.get("s3", {}).get("endpoint")
-        url = locate_server(url, table) if get_store_option(url) else url
-        host = "*.amazonaws.com" if is_amazon else urlsplit(url).hostname
-        if private := _list_private_addresses(host) if host else []:
+        host = find_host(table)
+        if private := list_private_addresses(host):
             setting = f"[network] allow = {private}".replace("'", '"')
             steps.append(f"Allow the address of {host} in node.toml, and restart the node: {setting}")
             shortcuts.append(
@@ -83,10 +75,3 @@ def _list_submit_steps(draft: DraftTask, file: Path) -> list[str]:
         lasting = "Remove temporary_slot from the file, or each restart of a node loads all tables again"
         return [*[lasting] * bool(source.get("temporary_slot")), submit, takeover]
     return ['To run it regularly, add a line such as schedule = "every 1h" at the top of the file', submit, takeover]
-
-
-def _list_private_addresses(host: str) -> list[str]:
-    with contextlib.suppress(OSError, UnicodeError):
-        resolved = {str(info[4][0]) for info in socket.getaddrinfo(host, None)}
-        return sorted(filter(NetworkRules().find_block_reason, resolved))
-    return []

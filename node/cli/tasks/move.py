@@ -138,6 +138,7 @@ async def _fetch_comparable_state(
         if task.name is not None:
             coverage = await client.get_coverage(task.id)
             progress = {"state": task.state, "cursor": coverage.cursor, "covered": coverage.covered}
+            progress |= {"cursors": coverage.streams}
             states[task.tenant, task.name] = task.spec | progress
     return states
 

@@ -20,7 +20,7 @@ from node.cli.tasks.sites import require_local_runs
 
 
 def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """Print the state of a task as JSON: its cursor, and the ranges that it has collected.
+    """Print the state of a task as JSON: its cursor or those of its streams, and the ranges that it has collected.
 
     For example:
 

@@ -46,7 +46,8 @@ def try_task(
     It also shows the type of each field, and the column that the sink would create for it. For a crawl, it shows
     what each selector finds.
 
-    It uses the folders and secrets that a node would have if you started it here.
+    It uses the folders and secrets that a node would have if you started it here. Without a node.toml, it reaches
+    private addresses too.
 
     For example:
 
@@ -63,6 +64,8 @@ def try_task(
     tasks = check_local_task(label, spec, settings, connections)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
         print_warning(f"{label}: {hint}")
+    if settings.source is None:
+        settings = _allow_source_host(settings, tasks[0].spec.source)
     result = asyncio.run(_run_trial(tasks[0], settings, connections, max(1, records), stream))
     for warning in result.warnings:
         print_warning(warning)
@@ -75,6 +78,20 @@ def try_task(
     else:
         print_result(result, result.records, output)
     return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
+
+
+def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
+    """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
+    from node.cli.hosts import find_host, list_private_addresses
+    from plugins.net import NetworkRules
+
+    rules = NetworkRules(config.network.allow)
+    host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
+    if not (private := [*filter(rules.find_block_reason, list_private_addresses(host))]):
+        return config
+    print_warning(f"a node reaches {host} only through a connection, or with [network] allow = {format_json(private)}")
+    network = msgspec.structs.replace(config.network, allow=(*config.network.allow, *private))
+    return msgspec.structs.replace(config, network=network)
 
 
 def check_local_task(

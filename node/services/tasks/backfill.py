@@ -8,6 +8,7 @@ import msgspec
 from collect_node.plugin import ordering
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
+from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.spec.effective import decode_spec
@@ -15,9 +16,22 @@ from state.commands import ReplaceSpec, decode_command
 from state.coverage import find_gaps, merge_ranges
 
 
+def _collect_stream_cursors(reader: TaskReader) -> dict[str, Any]:
+    """Return the cursors that the streams have reached since the task last started over or was reloaded."""
+    return {
+        name: ordering.unwrap_cursor(state.cursor)
+        for name, state in sorted(collect_stream_states(reader.facts).items())
+        if name
+        and state.cursor is not None
+        and state.plan.task_generation == reader.effective.generation
+        and state.plan.reload >= reader.desired.cursor_revision
+    }
+
+
 def describe_coverage(reader: TaskReader) -> Coverage:
     """Return the coverage of a task, with its `span` and what is `missing` in it."""
     coverage = reader.compute_coverage()
+    coverage.streams = _collect_stream_cursors(reader)
     if coverage.wanted is None:
         return coverage
     domain = ordering.get_domain(coverage.wanted[0])

@@ -314,6 +314,7 @@ async def test_rules_say_what_an_answer_means(api: FakeApi) -> None:
         ([["day", "hits"], ["a", 5], ["b"]], {}, [{"day": "a", "hits": 5}, {"day": "b", "hits": None}]),
         ([[1, 2], [3, 4]], {"columns": ["a", "b"]}, [{"a": 1, "b": 2}, {"a": 3, "b": 4}]),
         ({"t": ["a", "b"], "v": [1, None]}, {}, [{"t": "a", "v": 1}, {"t": "b", "v": None}]),
+        ({"name": "A1", "line": [[1, 2], [3, 4]]}, {}, [{"name": "A1", "line": [[1, 2], [3, 4]]}]),
         ({"data": None}, {"records": "data.items"}, []),
         ({"kind": "list"}, {"records": "items || `[]`"}, []),
     ],
@@ -324,6 +325,24 @@ async def test_records_have_many_shapes(
     api.handler = respond_with(lambda: web.json_response(body))
     (batch,) = await api.collect_batches(**options)
     assert batch.records == records
+
+
+@pytest.mark.parametrize(
+    ("body", "hint"),
+    [
+        (
+            {"facets": [], "rows": [[1, "a"]], "columns": ["id", "name"]},
+            'records = "rows" and columns = ["id", "name"]',
+        ),
+        ({"n": 1, "rows": [[1]], "fields": ["id"]}, 'records = "rows" and columns = ["id"]'),
+        ({"warnings": [], "data": {"items": [{"id": 1}]}}, 'records = "data.items",'),
+    ],
+)
+async def test_the_hint_names_the_list_with_the_records(api: FakeApi, body: Any, hint: str) -> None:
+    api.handler = respond_with(lambda: web.json_response(body))
+    with pytest.raises(Permanent) as refusal:
+        await api.collect_batches()
+    assert hint in str(refusal.value)
 
 
 async def test_short_rows_of_csv_are_dead_letters(api: FakeApi) -> None:

@@ -107,6 +107,9 @@ def test_each_table_has_its_own_key_and_cursor(shop: Shop) -> None:
     assert "at = 300" in shown
     assert "countries: copied in full, because it has no field 'at'" in shown
     assert "has its own cursor" in shop.collect("state set NAME 5 --yes", FAILED)
+    assert json.loads(shop.collect("state get NAME"))["streams"] == {"items": 7, "orders": 300, "returns": 1}
+    shop.collect("state reset NAME --yes")
+    assert json.loads(shop.collect("state get NAME"))["streams"] == {}
 
 
 def test_a_folder_sink_makes_a_subfolder_for_each_stream(shop: Shop) -> None:

@@ -1,6 +1,8 @@
 """`collect try` with real sources, and without a node."""
 
 import json
+import threading
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -170,3 +172,23 @@ def test_values_are_shown_as_they_are(folder: Path, capsys: pytest.CaptureFixtur
     (folder / "towns.toml").write_text(source + sink + 'types = { Zip = "text" }')
     assert run_command(["try", "towns.toml"]) != 0
     assert "did you mean 'zip'?" in capsys.readouterr().err
+
+
+def test_a_private_address_is_reached_unless_a_node_is_configured(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (folder / "rows.json").write_text('[{"town": "Ulm"}]')
+    with ThreadingHTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            source = f'source = {{plugin = "http", url = "http://127.0.0.1:{server.server_port}/rows.json"}}'
+            (folder / "towns.toml").write_text(f'{source}\nsink = {{plugin = "jsonl", path = "out"}}')
+            assert run_command(["try", "towns.toml"]) == 0
+            shown = capsys.readouterr()
+            assert "Ulm" in shown.out
+            assert '[network] allow = ["127.0.0.1"]' in shown.err
+            (folder / "node.toml").write_text("")
+            assert run_command(["try", "towns.toml"]) == 1
+            assert "which is loopback" in capsys.readouterr().err
+        finally:
+            server.shutdown()
