@@ -111,6 +111,7 @@ nav:
           - ClickHouse: plugins/clickhouse.md
           - MongoDB: plugins/mongodb.md
           - Redis: plugins/redis.md
+          - Write to Kafka: plugins/kafka-sink.md
           - RabbitMQ: plugins/rabbitmq.md
           - Web sites and feeds: plugins/web.md
           - Logins, JavaScript and downloads: plugins/web-sessions.md

@@ -65,6 +65,7 @@ from collect_node.plugin.errors import (
     RecordsRefused,
     Retryable,
     TableError,
+    WriterFenced,
     blame_table,
 )
 from collect_node.plugin.exact_json import JsonText
@@ -85,5 +86,5 @@ __all__ = [  # noqa: RUF022 -- by subject
     "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "SinkContent", "Erasure",
     "Journal", "TableChange",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
-    "TableError", "blame_table",
+    "WriterFenced", "TableError", "blame_table",
 ]  # fmt: skip

@@ -386,6 +386,8 @@ class Sink(Plugin[OptionsT]):
 
     Attributes:
         effect: How often a record is stored if nodes die.
+        is_append_only: It never takes a record back, as a queue, a webhook or a log. In mode "upsert" its consumers
+            keep the last record of each key.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
         mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`.
@@ -401,6 +403,7 @@ class Sink(Plugin[OptionsT]):
 
     modes: ClassVar[frozenset[str]] = frozenset({"append"})
     effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
+    is_append_only: ClassVar[bool] = False
     refuses_at_commit: ClassVar[bool] = False
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
@@ -433,6 +436,7 @@ class Sink(Plugin[OptionsT]):
 
         Raises:
             PositionMoved: The stored position is another one. Discard the uncommitted records first.
+            WriterFenced: The same, if the system lets only one writer of a shard commit.
 
         """
 
@@ -473,6 +477,7 @@ class AppendSink(Sink[OptionsT], RoutesChanges):
     """
 
     effect = Effect.AT_LEAST_ONCE
+    is_append_only = True
     upserts_by_default = False  # each run would send the records at the cursor again
     shard: SinkContext
 

@@ -145,5 +145,12 @@ class PositionMoved(CollectError):
         self.position = position
 
 
+class WriterFenced(PositionMoved):
+    """`PositionMoved` in a system where each new writer of a shard shuts out the previous one.
+
+    The node then ends the attempt instead of opening the sink again, so that only the holder of the lease continues.
+    """
+
+
 class LogAhead(Permanent):
     """The source has discarded changes that this task once confirmed, but that its sink does not have."""

@@ -4,7 +4,7 @@ import functools
 
 import msgspec
 
-from collect_node.plugin.base import AppendSink, Sink
+from collect_node.plugin.base import Sink
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.data import Effect
 
@@ -14,7 +14,6 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         capabilities: The sorted names of the capabilities; ask with `has`.
-        is_append_only: It is an `AppendSink`, such as a queue or a webhook, which never takes a record back.
 
     The other fields are the attributes of `Sink`, with `modes` sorted.
 
@@ -40,7 +39,7 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Derive the traits from the class of a sink."""
         return SinkTraits(
             capabilities=tuple(sorted(base.__name__ for base in sink.__mro__ if Capability in base.__bases__)),
-            is_append_only=issubclass(sink, AppendSink),
+            is_append_only=sink.is_append_only,
             modes=tuple(sorted(sink.modes)),
             effect=sink.effect,
             typed=sink.typed,
@@ -53,6 +52,11 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             separates_sites=sink.separates_sites,
             stream_options=sink.stream_options,
         )
+
+    @property
+    def is_log(self) -> bool:
+        """Whether the sink promises each record once and takes none back. It must then never get a record again."""
+        return self.is_append_only and self.effect is Effect.EXACTLY_ONCE
 
     def has(self, capability: type[Capability]) -> bool:
         """Tell whether the sink has a capability, such as `Erasable`."""

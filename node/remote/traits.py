@@ -45,6 +45,7 @@ def _derive_buffer_traits(sink: SinkTraits) -> SinkTraits:
     kept = [capability for capability in (Flushable, WritesFiles) if sink.has(capability)]
     return SinkTraits(
         capabilities=tuple(sorted(capability.__name__ for capability in (*kept, RoutesChanges))),
+        is_append_only=sink.is_log,
         modes=sink.modes,
         typed=sink.typed,
         upserts_by_default=sink.upserts_by_default,

@@ -13,6 +13,7 @@ from collect_node.schema.spec import MAX_SINKS, PluginTable, TaskSpec
 from node.spec import streams
 from node.spec.model import split_path
 from node.spec.problems import SpecProblems, escape_pointer, redact_value
+from node.systems import find_table_option
 from plugins.registry import PluginRegistry
 
 DESTINATION_OPTIONS = (
@@ -57,7 +58,8 @@ def describe_destinations(spec: TaskSpec, folders: Mapping[str, str], registry: 
 
 
 def _describe_destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
-    named = [(name, sink[name]) for name in DESTINATION_OPTIONS if isinstance(sink.get(name), str)]
+    options = dict.fromkeys([*DESTINATION_OPTIONS, find_table_option(sink["plugin"])])
+    named = [(name, sink[name]) for name in options if isinstance(sink.get(name), str)]
     places = [_to_absolute_path(value, folders) if name == "path" else value for name, value in named]
     return " ".join([sink["plugin"], *(str(redact_value(place)) for place in places)])
 

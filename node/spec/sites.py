@@ -8,10 +8,12 @@ from collect_node.plugin import InvalidOption, SinkTraits, Source
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.addresses import find_url_table
 from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.streams import PLACEHOLDER, get_stream_label, list_all_transforms, list_stream_filters
+from node.systems import load_systems
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")
@@ -65,10 +67,21 @@ def check_site_queue(
     wanted = list_stream_filters(spec.source, source)[0] if source else []
     is_listed = wanted and not any(pattern.startswith(("*", "?", "[")) for pattern in wanted)
     fixed = ("{_site}", PLACEHOLDER) if is_listed or (source and get_stream_label(spec.source, source)) else "{_site}"
-    for option in () if table.get("exchange") else _QUEUE_OPTIONS.get(table["plugin"], ()):
-        if (name := str(table.get(option))).startswith("{") and not name.startswith(fixed):
+    for option, name in _list_queue_names(table).items():
+        if name == "" or (name.startswith("{") and not name.startswith(fixed)):
             message = "would let a site write to any queue of the server"
-            problems.add(f"{pointer}/{option}", message, value=name, remedy=f'add a prefix, such as "sites.{name}"')
+            remedy = f'add a prefix, such as "sites.{name or PLACEHOLDER}"'
+            problems.add(f"{pointer}/{option}", message, value=name or None, remedy=remedy)
+
+
+def _list_queue_names(table: PluginTable) -> dict[str, str]:
+    """Map each option that names a queue to its value. With "", the sink takes the names from the source."""
+    system = load_systems().find_by_plugin(table["plugin"])
+    if system is not None and system.path_names_table:
+        url = str(table.get("url") or table.get("connection_url"))
+        return {system.table_option: str(table.get(system.table_option) or find_url_table(url))}
+    options = () if table.get("exchange") else _QUEUE_OPTIONS.get(table["plugin"], ())
+    return {option: str(table[option]) for option in options if table.get(option)}
 
 
 def check_site_source(

@@ -40,6 +40,7 @@ def check_streams(
             if spec.source.get("idle_timeout") == "never" and is_file and not source.captures_changes:
                 problems.hints.append(_NEVER_PUBLISHED)
             _check_own_tables(spec, table, plugins, pointer, problems)
+            _check_temporary_slot(spec, sink, problems)
             if (
                 separate
                 and source.captures_changes
@@ -114,6 +115,16 @@ def _check_own_tables(
     if (follows or is_sql) and is_local and writes_into_source(spec.source, sink, find_connection):
         problems.add(
             pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=explain_own_tables(spec.source)
+        )
+
+
+def _check_temporary_slot(spec: TaskSpec, sink: SinkTraits, problems: SpecProblems) -> None:
+    if spec.source.get("temporary_slot") and sink.is_log:
+        problems.add(
+            "/source/temporary_slot",
+            "this sink needs a replication slot that stays; otherwise each start would send all rows again, and the "
+            "deletes in between never",
+            remedy="remove temporary_slot",
         )
 
 

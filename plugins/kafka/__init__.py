@@ -4,6 +4,11 @@
     options      the options that all plugins share, and the configuration of a client that follows from them
     connection   creates clients, asks the cluster about topics and offsets, and explains errors
     resolver     applies the network rules to each broker that a client connects to
+    sink         writes records to topics, exactly once
+    messages     the messages that the sink makes of a batch, and their encoding as plain JSON
+    topics       creates the topics of the sink, and finds out which messages they accept
+    transactions commits messages together with their position, and fences other writers
+    state        keeps the positions and the history of tasks in a compacted topic
 
 May import the modules directly below `plugins`. The driver is in the extra `kafka`. It is imported when a plugin
 connects.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
-from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format
+from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
 from node.cli.copy.functions import add_functions
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
@@ -163,7 +163,7 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
     if arguments.follow and table == PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
         task["combine_streams"] = True
-    else:
+    elif not _names_own_destinations(task, arguments):
         _name_destination(sink, table, arguments, address=connections["sink"].url)
     if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
         sink.setdefault("schema", ALL_SCHEMAS)
@@ -185,11 +185,30 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
+    _make_name_unique(task, name, arguments, registry)
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft
+
+
+def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:
+    """Check whether the sink is a broker that chooses a name for the changes of each table."""
+    system = addresses.find_system(str(task["sink"].get("url")))
+    follows_log = arguments.follow and bool(addresses.choose_change_source(task["source"]))
+    return follows_log and not arguments.sink_table and system is not None and system.path_names_table
+
+
+def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry: Registry) -> None:
+    """Keep incremental copies apart that add to the same log. It stores their positions under the task's name."""
+    sink = registry.find_sink_traits(task["sink"])
+    if not (sink and sink.is_log) or task.get("mode") != "incremental" or task["name"] != name:
+        return
+    place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(task["source"].get("url") or task["source"].get("path")))
+    place = place if "://" in place else os.path.abspath(place)  # noqa: PTH100 -- links keep their names
+    selection = [place, arguments.schema, sorted(arguments.tables), arguments.query]
+    task["name"] = f"{name[:54].rstrip('-')}-{hash_value(selection)[:8]}"
 
 
 def _take_url_tables(arguments: CopyArguments, connections: dict[str, ConnectionSpec]) -> CopyArguments:

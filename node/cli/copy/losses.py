@@ -29,6 +29,10 @@ class Risk(enum.StrEnum):
         "the copy would start over and drop the rows that the source no longer has, because the cursor of the earlier "
         "copy was lost, or belongs to a command with other options or another version of its function"
     )
+    REPEATS = (
+        "the copy would send all rows a second time, because the cursor of the earlier copy was lost, or belongs to a "
+        "command with other options"
+    )
     DROPS_KEPT = (
         "the copy would drop the rows that earlier copies have kept although the source no longer has them, and any "
         "that others have added"
@@ -79,6 +83,8 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
     identity = sink.identity
     is_other = identity is not None and identity.request == intent.other_request
     is_own = identity is not None and (identity.request == intent.request or (is_other and not intent.is_sample))
+    if sink.is_log:
+        return Risk.REPEATS if is_own and intent.lacks_cursor else None
     if identity is None or not is_own:
         if files.find_target(sink.table.get("path")):  # a single file has a receipt, which the copier checks
             return None
@@ -104,7 +110,7 @@ def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyI
         return "a history of changes in this folder is kept, and added to"
     if risk in (Risk.REPLACES_WHOLE, Risk.UPDATES_WHOLE):
         return "to keep it, write the sample to another table or file"
-    if risk is Risk.UPDATES_FOREIGN or intent.follows:
+    if risk in (Risk.UPDATES_FOREIGN, Risk.REPEATS) or intent.follows:
         return None
     if not any(sink.keeps_rows for sink in sinks):
         has_keys = all(sink.can_upsert for sink in sinks)

@@ -11,6 +11,8 @@ from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.cli.copy.files import shorten_paths
 from node.cli.copy.messages import translate_message
 from node.cli.failures import sanitize_text
+from node.spec.addresses import find_url_table
+from node.systems import find_table_option
 from plugins.caller import CALLER
 from plugins.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
 from plugins.table_names import ALL_SCHEMAS
@@ -106,7 +108,9 @@ def describe_sink(table: Mapping[str, Any]) -> str:
     if table["plugin"] == CALLER:
         return "an Arrow stream"
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")
-    for option in ("table", "collection", "hash", "list", "stream", "routing_key"):
+    if find_url_table(address):
+        return address
+    for option in (find_table_option(table["plugin"]) or "table", "hash", "list", "stream", "routing_key"):
         if name := table.get(option):
             schema = f"{table['schema']}." if table.get("schema") not in (None, ALL_SCHEMAS) else ""
             return f"{option.replace('_', ' ')} {schema}{name} of {address}"

@@ -3,7 +3,7 @@
     loop               shares the event loop between jobs; interrupts jobs that must stop early
     binding            binds the names in a task to the fields of its source; holds back new tables and columns
     letter_masks       removes hidden values from the reason of a dead letter
-    records            gives JSON values to the plugins that are not `typed`
+    records            reads single values and first records of batches in any form
     dead_letters       collects rejected records and fails a shard that has too many; replays them
     plugins            creates and initializes the plugins that a task names
     plugin_context     what a plugin can use: rate limit, counters, named locks

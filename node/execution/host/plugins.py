@@ -25,6 +25,7 @@ from collect_node.plugin import (
     RunSummary,
     Schema,
     ShardPlan,
+    Since,
     Sink,
     SinkContext,
     SinkTraits,
@@ -475,10 +476,8 @@ class JobPlugins:
     @property
     def can_discard_run(self) -> bool:
         """Whether a new run can take the place of an unpublished one without storing a record twice."""
-        return all(
-            table.get("mode") == "upsert" or self.registry.get_sink_traits(table).stages_runs
-            for table in self.spec.sink
-        )
+        sinks = [(table, self.registry.get_sink_traits(table)) for table in self.spec.sink]
+        return all((table.get("mode") == "upsert" and not sink.is_log) or sink.stages_runs for table, sink in sinks)
 
     @property
     def deterministic(self) -> bool:
@@ -503,9 +502,6 @@ class JobPlugins:
 
     def build_request(self) -> CollectRequest:
         job = self.job
-        keyed = has_keys_in_all_sinks(self.spec)
-        section = self.spec.incremental
-        lag = 0 if keyed or section is None else float(section.lag or 0)
         sinks = [self.registry.get_sink_traits(table) for table in self.spec.sink]
         return CollectRequest(
             task=job.key.task,
@@ -513,7 +509,7 @@ class JobPlugins:
             mode=job.mode,
             range=job.range,
             ranges=job.ranges,
-            since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed, lag=lag),
+            since=None if job.since is None else self._complete_since(job.since, sinks),
             hints=job.hints,
             source_state=job.notes,
             replaced_positions=job.replaced,
@@ -523,6 +519,16 @@ class JobPlugins:
             generation=job.generation,
             needs_order=bool(self.spec.limit) or any(table.get("mode") == "upsert" for table in self.spec.sink),
         )
+
+    def _complete_since(self, since: Since, sinks: Sequence[SinkTraits]) -> Since:
+        """Tell the source whether it may collect records again. A log would repeat them, even with a key."""
+        section = self.spec.incremental
+        lag = float(section.lag or 0) if section else 0
+        if not has_keys_in_all_sinks(self.spec):
+            return msgspec.structs.replace(since, keyed=False, lag=lag)
+        if lag or not any(sink.is_log for sink in sinks):
+            return msgspec.structs.replace(since, keyed=True, lag=0)
+        return Since(since.field, since.value, inclusive=since.inclusive and self.job.cursor is None)
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""

@@ -27,12 +27,13 @@ from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, R
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins, PluginHost
-from node.execution.host.records import close_stream, to_json_batch
+from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_fields
 from node.execution.pipeline.empty_input import replaces_rows
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability
+from plugins.json_batches import to_json_batch
 
 _EMPTY_BATCH = Batch("", [], None, None)
 

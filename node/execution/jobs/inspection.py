@@ -33,8 +33,8 @@ from state.facts import StreamPlan
 class InspectedSink(msgspec.Struct, kw_only=True):
     """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
-    `can_replace`, `can_upsert`: what its plugin offers. `keeps_rows`: see `keeps_deleted_rows`. `is_edited`: its rows
-    differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
+    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `keeps_deleted_rows`.
+    `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     """
 
     table: dict[str, object]
@@ -44,6 +44,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     can_upsert: bool
     keeps_rows: bool
     is_edited: bool
+    is_log: bool = False
 
     @property
     def generation(self) -> int:
@@ -245,15 +246,16 @@ class TaskInspector:
 
 
 def _describe_sink(plugins: JobPlugins, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
-    modes = plugins.get_sink_traits(index).modes
+    traits = plugins.get_sink_traits(index)
     return InspectedSink(
         table=plugins.spec.sink[index],
         content=content,
         identity=decode_identity(content.history.identity),
-        can_replace="replace" in modes,
-        can_upsert="upsert" in modes,
+        can_replace="replace" in traits.modes,
+        can_upsert="upsert" in traits.modes,
         keeps_rows=keeps_deleted_rows(plugins, index),
         is_edited=is_edited,
+        is_log=traits.is_log,
     )
 
 

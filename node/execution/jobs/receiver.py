@@ -34,7 +34,6 @@ from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
 from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import to_json_batch
 from node.execution.jobs.site_mirrors import SiteMirrors
 from node.execution.pipeline.sink_check import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
@@ -46,6 +45,7 @@ from node.remote.stopped_tables import TableGate
 from node.remote.streams import FrameReader, SessionEnd
 from node.spec.effective import decode_spec, deletes_rows
 from plugins.encoding.batches import decode_site_batch
+from plugins.json_batches import to_json_batch
 from plugins.masking import mask_text
 from plugins.registry import format_plugin_error
 from state.facts import StreamPlan

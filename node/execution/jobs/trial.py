@@ -32,7 +32,7 @@ from node.execution.host.change_rules import build_change_context
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import close_stream, to_json_batch
+from node.execution.host.records import close_stream
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.execution.jobs.planning import (
     RunPlanner,
@@ -46,6 +46,7 @@ from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import require_capability
+from plugins.json_batches import to_json_batch
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""

@@ -23,11 +23,11 @@ from node.core.protocol.jobs import FixedPlan
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import to_json_batch
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import build_identity, encode_identity
 from node.execution.pipeline.sinks import ShardSinks
 from plugins.capabilities import CommitsFirstRun, require_capability
+from plugins.json_batches import to_json_batch
 
 MAX_RECORDS = 1000
 MAX_BYTES = 1 << 20

@@ -10,7 +10,8 @@ Invariants:
   the files from under that thread.
 - If a commit finds another position (PositionMoved), another executor has worked on the shard. The attempt
   then starts over: it creates all plugins again, asks the sinks for their positions and continues there. The
-  shard does not fail.
+  shard does not fail. After WriterFenced the steward starts the next attempt, because a stale executor that went on
+  by itself would shut out its successor.
 - If one table of a change stream has a fault, the attempt starts over without it; see `plugins.changes.stops`.
 
 A commit is due every 10 s or 64 MB (`Cadence`), when a sink or the source is full, at the end of the source, and
@@ -36,6 +37,7 @@ from collect_node.plugin import (
     Retryable,
     Source,
     TableError,
+    WriterFenced,
     blame_table,
 )
 from collect_node.plugin.errors import SHARED_CODES
@@ -124,6 +126,8 @@ class Pipeline:
         while True:
             try:
                 return await self._run_attempt()
+            except WriterFenced:
+                raise Retryable("another node has written this shard meanwhile", code="conflict") from None
             except PositionMoved:
                 before = self._sinks.positions
                 await self._roll_back()

@@ -257,12 +257,13 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())
+    merges_keys = spec.sink[index].get("mode") == "upsert" and not plugins.get_sink_traits(index).is_log
     return SinkFacts(
         history=history,
         identity=identity,
         missing=missing,
         has_leftovers=has_leftovers,
-        deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replayable,
+        deduplicates=merges_keys or not plugins.replayable,
         replayable=plugins.replayable,
     )
 

@@ -32,12 +32,12 @@ from collect_node.plugin import (
 )
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
 from node.remote.buffer_sink import BufferSink
 from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, CommitsAndPublishes, require_capability
+from plugins.json_batches import to_json_batch
 
 
 class _RefusedRemovals(DeadLetters):

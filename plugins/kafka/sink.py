@@ -1,0 +1,308 @@
+"""Writes records to Kafka topics, exactly once for consumers of committed records.
+
+`write` only encodes and checks. `commit` sends the messages and the position in one transaction, so a slow source never
+holds a transaction open. A change stream is one shard, including its loads, so the messages of a key stay in order.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Annotated
+
+import msgspec
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Permanent,
+    PluginContext,
+    Position,
+    RecordError,
+    RecordsRefused,
+    RoutesChanges,
+    RunSummary,
+    Sink,
+    SinkContent,
+    SinkContext,
+    SinkHistory,
+    Verifiable,
+    blame_table,
+)
+from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.runs import build_superseded_error, rank_run
+from plugins.json_batches import to_json_batch
+from plugins.kafka.connection import KafkaConnection
+from plugins.kafka.messages import Messages, encode_plain_messages
+from plugins.kafka.options import TOPIC_NAME, KafkaOptions
+from plugins.kafka.state import Key, StateTopic, StoredPosition
+from plugins.kafka.topics import BROKER_DEFAULT, TopicRules, count_partitions, create_topic, read_topic_rules
+from plugins.kafka.transactions import MessagesRefused, TransactionalWriter
+from plugins.option_kinds import LOGIN
+
+MAX_TRANSACTION_BYTES = 16 << 20
+"""A commit is due when its messages have this size."""
+MESSAGE_OVERHEAD = 128
+"""Bytes that the protocol adds to a message which is alone in its batch."""
+KEPT_RUNS = 10
+"""The published runs whose positions stay in the state topic."""
+_ILLEGAL_CHARACTER = re.compile(r"[^A-Za-z0-9._-]")
+
+
+class KafkaSinkOptions(KafkaOptions, kw_only=True):
+    """Where to write."""
+
+    partitions: Annotated[
+        Annotated[int, msgspec.Meta(ge=1)] | None,
+        about("Partitions of each topic that the sink creates. Default: `num.partitions` of the broker.", 6),
+    ] = None
+    topic_config: Annotated[
+        dict[str, str | int],
+        about("Settings of each topic that the sink creates. Existing topics stay.", {"cleanup.policy": "compact"}),
+    ] = {}
+    state_topic: Annotated[
+        str, about("The compacted topic for the checkpoints. All tasks can share it.", "shop.checkpoints")
+    ] = "_collect_state"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not TOPIC_NAME.fullmatch(self.state_topic) or self.state_topic == self.topic:
+            raise InvalidOption("state_topic", "must name a valid topic of its own", remedy="choose another name")
+
+
+class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
+    """Messages to Kafka topics, in transactions. Tested against Apache Kafka."""
+
+    operational_options = LOGIN | {"partitions", "topic_config"}
+    defining_options = frozenset({"url", "topic", "state_topic"})
+    modes = frozenset({"append", "upsert"})
+    stream_options = ("url", "topic")
+    typed = True
+    is_append_only = True
+    upserts_by_default = False
+    separates_sites = True
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._kafka = KafkaConnection(context)
+        self._state: StateTopic | None = None
+        self._writer: TransactionalWriter | None = None
+        self._rules: dict[str, TopicRules] = {}
+        self._streams: dict[str, str] = {}
+        """A topic -> the first stream that was written to it."""
+        self._pending: list[Messages] = []
+        self._pending_records = 0
+        self._pending_bytes = 0
+
+    @staticmethod
+    def is_case_sensitive(options: KafkaSinkOptions) -> bool:  # noqa: ARG004 -- the contract's
+        return True
+
+    # ---- one shard
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        self._shard = context
+        state = self._get_state(context.task)
+        await state.create()
+        self._writer = TransactionalWriter(self._kafka, state, context.run, context.shard, keeps_order=context.changes)
+        stored = await self._writer.read_position()
+        return Checkpoint(stored.position, stored.records, stored.max_cursor)
+
+    async def write(self, batch: Batch) -> None:
+        if not (batch.records or batch.schema.fields):
+            return
+        messages, size = await self._prepare_messages(batch)
+        self._pending.append(messages)
+        self._pending_records += len(batch.records)
+        self._pending_bytes += size
+
+    async def check_batch(self, batch: Batch) -> None:
+        if batch.records:
+            await self._prepare_messages(batch)
+
+    @property
+    def needs_commit(self) -> bool:
+        return self._pending_bytes >= MAX_TRANSACTION_BYTES
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        writer = self._writer
+        assert writer is not None
+        pending = [messages for messages in self._pending if messages.values]
+        records = self._pending_records
+        self._pending = []
+        self._pending_records = 0
+        self._pending_bytes = 0
+        await writer.acquire_shard(expected, lambda: self._require_current_run(has_begun=expected is not None))
+        stored = StoredPosition(
+            position=to.position,
+            records=writer.stored.records + records,
+            max_cursor=to.max_cursor,
+            generation=self._shard.generation,
+            topics=tuple(sorted({*writer.stored.topics, *(messages.topic for messages in pending)})),
+        )
+        try:
+            await writer.commit(pending, stored)
+        except MessagesRefused as refused:
+            has_own_topic = self._shard.changes and not self._shares_topic
+            with blame_table(self._streams.get(refused.topic, "") if has_own_topic else ""):
+                raise
+
+    async def shutdown(self) -> None:
+        self._pending = []
+        try:
+            if self._writer is not None:
+                await self._writer.close()
+        finally:
+            await self._kafka.close()
+            if self._state is not None:
+                self._state.close()
+
+    @property
+    def _shares_topic(self) -> bool:
+        """Whether all streams go to one topic."""
+        return bool(self.options.topic) and "{stream}" not in self.options.topic
+
+    def _encode(self, batch: Batch) -> Messages:
+        """Raise RecordsRefused for the records that have no message."""
+        stream = batch.stream or self._shard.stream
+        topic = (self.options.topic or "{stream}").replace("{stream}", stream)
+        key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
+        records = to_json_batch(batch, self.context.count_changed_values).records
+        return encode_plain_messages(topic, records, batch.records, key)
+
+    async def _prepare_messages(self, batch: Batch) -> tuple[Messages, int]:
+        """Encode a batch, and create its topic. Returns the messages and their size, if the topic accepts them all."""
+        messages = self._encode(batch)
+        messages = messages._replace(topic=self._choose_topic(messages.topic, batch.stream))
+        rules = await self._prepare_topic(messages.topic)
+        sizes = messages.list_sizes()
+        needs_keys = "compact" in rules.policy
+        if max(sizes, default=0) + MESSAGE_OVERHEAD > rules.max_bytes or (needs_keys and None in messages.keys):
+            refusals = [
+                (index, refusal)
+                for index, (key, size) in enumerate(zip(messages.keys, sizes, strict=True))
+                if (refusal := _explain_refusal(messages.topic, rules, key, size))
+            ]
+            if len(sizes) != len(batch.records) or batch.change:  # replayed, a change would follow the later ones
+                raise refusals[0][1]
+            raise RecordsRefused(
+                [RecordError(batch.records[index], str(why), code=why.code) for index, why in refusals]
+            )
+        return messages, sum(sizes) + MESSAGE_OVERHEAD * len(sizes)
+
+    def _choose_topic(self, name: str, stream: str) -> str:
+        """Replace the characters that Kafka does not allow, as Debezium does. Raises Permanent if names collide."""
+        topic = _ILLEGAL_CHARACTER.sub("_", name)
+        if not topic:
+            raise Permanent("the source does not name its records", code="options", remedy="add a topic to the sink")
+        if not TOPIC_NAME.fullmatch(topic) or topic == self.options.state_topic:
+            raise Permanent(f"{topic!r} cannot be the name of a topic", code="topic", remedy="choose another name")
+        if not self._shares_topic and (other := self._streams.setdefault(topic, stream)) != stream:
+            problem = f"the tables {other} and {stream} would share the topic {topic}"
+            raise Permanent(problem, code="topic", remedy="copy one of them in another task, with its own topic")
+        return topic
+
+    async def _prepare_topic(self, topic: str) -> TopicRules:
+        if topic not in self._rules:
+            assert self._writer is not None
+            if not await count_partitions(self._kafka, topic):
+                config = {name: str(value) for name, value in self.options.topic_config.items()}
+                await create_topic(self._kafka, topic, self.options.partitions or BROKER_DEFAULT, config)
+                await self._report_lost_topic(topic)
+            self._rules[topic] = await read_topic_rules(self._kafka, topic)
+            await self._writer.limit_batches(self._rules[topic].max_bytes - MESSAGE_OVERHEAD)
+        return self._rules[topic]
+
+    async def _report_lost_topic(self, topic: str) -> None:
+        """Warn if the task has written to a topic before, which was missing now."""
+        positions = _list_positions(self._get_state(self._shard.task))
+        if any(topic in stored.topics and stored.generation == self._shard.generation for _, stored in positions):
+            text = (
+                f"the topic {topic} was deleted, and is created again without its earlier messages; to send all rows "
+                f"again, run `{self.context.refresh_command}`"
+            )
+            self.context.warn(text)
+            await self.context.alert(text)
+
+    def _require_current_run(self, *, has_begun: bool) -> None:
+        """Raise Permanent if the messages of this run would repeat others, or follow newer versions of their rows."""
+        shard = self._shard
+        state = self._get_state(shard.task)
+        for run, stored in _list_positions(state):
+            if stored.generation > shard.generation:
+                raise build_superseded_error(shard.run, run)
+        published = _list_published_runs(state)
+        newer = [run for run in published if rank_run(*run) > rank_run(shard.generation, shard.run)]
+        may_be_forgotten = len(newer) >= KEPT_RUNS
+        if not has_begun and (may_be_forgotten or (newer and shard.mode == "upsert")):
+            raise build_superseded_error(shard.run, newer[-1][1])
+
+    # ---- the task
+
+    async def publish(self, run: RunSummary) -> None:
+        """Record the run, and forget the oldest ones. Messages are visible as soon as they are committed."""
+        state = self._get_state(run.task)
+        await state.refresh()
+        published = _list_published_runs(state)
+        old = [other for other in published[:-KEPT_RUNS] if other[1] != run.run]
+        names = {name for _, name in old}
+        entries: dict[Key, bytes | None] = {("published", run.generation, run.run): b"{}"}
+        entries |= {key: None for key, _ in state.iter_entries("position") if key[1] in names}
+        entries |= {("published", *other): None for other in old}
+        await state.write_entries(entries)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        state = self._get_state(task)
+        await state.refresh()
+        identity = next((value for _, value in state.iter_entries("identity")), b"")
+        generation, run = [(0, ""), *_list_published_runs(state)][-1]
+        return SinkHistory(identity=identity.decode(), generation=generation, run=run)
+
+    async def read_content(self, task: str) -> SinkContent:
+        """Only the task's own messages count, because the sink replaces nothing."""
+        history = await self.read_history(task)
+        has_records = any(stored.records for _, stored in _list_positions(self._get_state(task)))
+        return SinkContent(history=history, has_records=has_records or bool(history.run))
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await self._get_state(task).write_entries({("identity",): identity.encode()})
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- the contract's
+        """Messages expire on purpose, so none is ever missing. A deleted topic is reported by the next write."""
+        return ""
+
+    async def verify_shards(
+        self,
+        context: SinkContext,
+        shards: Sequence[str],
+        *,
+        discard: bool,  # noqa: ARG002 -- nothing is staged
+    ) -> Mapping[str, Position]:
+        keys = [("position", context.run, shard) for shard in shards]
+        positions = await self._get_state(context.task).read_positions(keys)
+        return {str(key[2]): stored.position for key, stored in positions.items() if stored.position is not None}
+
+    def _get_state(self, task: str) -> StateTopic:
+        scope = (task, self.options.topic)
+        if self._state is None or self._state.scope != scope:
+            self._state = StateTopic(self._kafka, self.options.state_topic, scope)
+        return self._state
+
+
+def _list_positions(state: StateTopic) -> list[tuple[str, StoredPosition]]:
+    """List the run and the last position of each shard, whether or not it was committed."""
+    return [(str(key[1]), state.decode_position(value)) for key, value in state.iter_entries("position")]
+
+
+def _list_published_runs(state: StateTopic) -> list[tuple[int, str]]:
+    """List the generation and the id of each published run, from old to new."""
+    runs = [(int(key[1]), str(key[2])) for key, _ in state.iter_entries("published")]
+    return sorted(runs, key=lambda run: rank_run(*run))
+
+
+def _explain_refusal(topic: str, rules: TopicRules, key: bytes | None, size: int) -> Permanent | None:
+    if size + MESSAGE_OVERHEAD > rules.max_bytes:
+        problem = f"a message needs {size + MESSAGE_OVERHEAD:,} bytes, but the topic {topic} allows {rules.max_bytes:,}"
+        return Permanent(problem, code="too-large", remedy="raise its max.message.bytes, or drop the large field")
+    if key is None and "compact" in rules.policy:
+        problem = f"a message has no key, which the compacted topic {topic} requires"
+        return Permanent(problem, code="key", remedy="give the rows a key, or use a topic with cleanup.policy=delete")
+    return None
