@@ -826,6 +826,10 @@ class Postgresql(ServerDatabase):
         else:
             await self._copy_rows(schema, table, names, postgresql_copy.encode_lines(rows), on_conflict)
 
+    async def prefers_plain_insert(self, schema: str | None, name: str) -> bool:
+        """An upsert writes each row twice; see `_copy_rows`."""
+        return bool(await self.fetch_rows(_TAKES_COPY, self.quote_table(schema, name)))
+
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
         return f"ROW({', '.join(left)})::text <> ROW({', '.join(right)})::text"
@@ -1032,6 +1036,9 @@ WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR 
   AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))
   AND NOT EXISTS (SELECT FROM pg_extension WHERE pg_class.oid = ANY(extconfig))"""
 """A foreign key gives triggers to both of its tables. A default may come from a sequence."""
+_TAKES_COPY = f"""
+SELECT FROM pg_class WHERE oid = to_regclass({PLACEHOLDER}::text)
+AND relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)"""
 _COLUMN_DETAILS = f"""
 SELECT attrelid::int8, attname, atttypmod, attnotnull, attndims FROM pg_attribute
 WHERE attrelid = ANY({PLACEHOLDER}::oid[]) AND attnum > 0"""

@@ -915,6 +915,10 @@ class Database(abc.ABC):
         """Do what `insert_rows` does, for the lines of `TextRows` whose fields have passed `can_pass_through`."""
         raise NotImplementedError
 
+    async def prefers_plain_insert(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
+        """Check that inserting rows with new keys into a table is faster than upserting them, with the same effect."""
+        return False
+
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         """Check quickly whether the records may have a value that no column can hold. `text`: their JSON."""
         return False

@@ -206,6 +206,8 @@ class SqlSink(
         self._count = self._bulk_count = self._size = 0
         self._announced = False
         """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
+        self._expects_new_keys = False
+        """This is the first run of an upsert, and the table has not had any of the keys so far."""
 
     @staticmethod
     def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
@@ -255,6 +257,7 @@ class SqlSink(
             starts_over = decide_publication(as_append, published) is Publication.REPLACE
             staged = (context.mode != "upsert" or starts_over) and not context.changes
             self._status = STAGED if staged else PUBLISHED
+            self._expects_new_keys = published is None and not (staged or context.changes or self.context.site)
             stored = await self._state.read_checkpoint(context.run, context.shard)
             if stored is None:
                 stored = NEW_CHECKPOINT
@@ -355,7 +358,8 @@ class SqlSink(
                         for write, error in rolled_back.refusals
                     ]
                     raise self._discard_refused_records(errors) from None
-                search = True
+                search = not any(write.expects_new_keys for write, _ in rolled_back.refusals)
+                self._expects_new_keys = False
             except RecordsRefused as refused:
                 raise self._discard_refused_records(refused.errors) from None
             except CollectError as error:
@@ -671,6 +675,8 @@ class SqlSink(
         for name, pending in self._pending.items():
             with self._names.blame(name):
                 prepared = await self._writer.prepare_writes(name, pending, columnar=not search)
+                if self._expects_new_keys:
+                    prepared = await self._writer.expect_new_keys(name, prepared)
             writes.setdefault(name if context.changes else "", []).extend(prepared)
         async with db.transaction():
             if search:

@@ -58,6 +58,8 @@ MAX_REFUSALS = 1000
 """Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
 ROWS_PER_STATEMENT = 500
 """Rows that one statement names."""
+MIN_PLAIN_INSERT_ROWS = 5000
+"""With fewer rows in a commit, an insert saves too little over an upsert to risk a second attempt."""
 
 
 class PendingRecords(msgspec.Struct):
@@ -85,6 +87,7 @@ class TableWrite(msgspec.Struct, frozen=True):
 
     `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
     values were converted for. `removes`: the rows are deleted even if the sink keeps those that the source deletes.
+    `expects_new_keys`: the rows of an upsert are only inserted, so the database refuses a key that it has.
     """
 
     name: str
@@ -96,6 +99,7 @@ class TableWrite(msgspec.Struct, frozen=True):
     columns: Mapping[str, Column] = {}
     removes: bool = False
     encoded_fields: Sequence[str] = ()
+    expects_new_keys: bool = False
 
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
@@ -257,6 +261,13 @@ class ShardWriter(SinkPart):
             now = await self.schemas.describe_columns(destination.table) if writes else {}
             if all(column.native == now[field].native for write in writes for field, column in write.columns.items()):
                 return writes  # otherwise a later batch has changed the type of a column
+
+    async def expect_new_keys(self, name: str, writes: list[TableWrite]) -> list[TableWrite]:
+        """Turn the upserts into a table into inserts, if that is faster. If they are refused, upsert after all."""
+        is_large = sum(len(write.records) for write in writes) >= MIN_PLAIN_INSERT_ROWS
+        if is_large and await self.db.prefers_plain_insert(self.schemas.schema, self._destinations[name].table):
+            return [replace(write, expects_new_keys=True) for write in writes]
+        return writes
 
     def report_changed_values(self) -> None:
         """Tell the user of the values in the prepared writes that are not stored exactly. Call it after the commit."""
@@ -616,7 +627,9 @@ class ShardWriter(SinkPart):
             else:
                 keys = replace(write, table=write.table.select([*self._key]))
             await self._insert_values(
-                name_key_table(self.ownership, write.name, self._key), keys, {RUN_COLUMN: self.context.run}
+                name_key_table(self.ownership, write.name, self._key),
+                replace(keys, expects_new_keys=False),
+                {RUN_COLUMN: self.context.run},
             )
 
     async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
@@ -650,7 +663,8 @@ class ShardWriter(SinkPart):
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
         schema = self.schemas.schema
-        on_conflict = self.db.build_changing_upsert_clause(schema, table, updated, self._key) if self._key else ""
+        upserts = self._key and not write.expects_new_keys
+        on_conflict = self.db.build_changing_upsert_clause(schema, table, updated, self._key) if upserts else ""
         if write.encoded_fields:
             assert isinstance(write.records, EncodedRows)
             lines = ExtendedLines(write.records.rows, [value for field, value in constants.items() if field in columns])
