@@ -96,10 +96,12 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         existing: The statements that would drop the objects which the sink had before the migration.
         created: The same for the objects that the step "prepare" has created.
         unloaded: The tables that the step "load" copies, by their names in the source.
+        upserted: Those of them that it writes by key, without staging them. They were empty before it.
         stale: The tables that differed at the last verdict. The next call loads them again.
         loads: Counts the times that the step "load" has started over.
         caveats: The losses that the last comparison has found.
         report: The last verdict of the running call.
+        validation: What the validation of the foreign keys after the verdict has found. None until it has ended.
         position, checksums: The source's log, and its other tables, at the verdict "safe to switch".
 
     """
@@ -118,10 +120,12 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
     step: MigrationStep = "prepare"
     suspended: list[SuspendedRule] = []
     unloaded: list[str] = []
+    upserted: list[str] = []
     stale: list[str] = []
     loads: int = 0
     caveats: list[Finding] = []
     report: MigrationReport | None = None
+    validation: list[Finding] | None = None
     position: ChangePosition | None = None
     checksums: dict[str, str] = {}
 

@@ -9,6 +9,7 @@
     inventory        selects the source's tables, and finds those that cannot be read or followed
     catalog          lists the constraints, indexes and triggers of a database
     row_checks       searches the source's rows for values that the sink cannot take
+    value_changes    recognizes the values that it takes, but of which it drops a part
     rehearsal        tries the statements in PostgreSQL, and rolls them back
 
     prepared         the route for a sink that has the application's tables

@@ -2,11 +2,9 @@
 
 from collections.abc import Collection, Sequence
 
-from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Database
-from plugins.sqlite.dialect import Sqlite
 from plugins.structure.inventory import Inventory, is_own_table, take_inventory
 from plugins.structure.plan import Finding, StructurePlan
 from plugins.structure.prepared import match_names, plan_prepared
@@ -16,6 +14,17 @@ from plugins.structure.translation import plan_translation
 from plugins.table_names import ALL_SCHEMAS
 
 _ORDER = ("obstacle", "loss", "note")
+_PAIRS = {("postgresql", "postgresql"), ("mysql", "postgresql"), ("sqlite", "postgresql"), ("mysql", "mysql")}
+
+
+def explain_unsupported_pair(source: str, sink: str) -> str:
+    """Say why no route leads from one system to the other; "" if one does. MariaDB counts as "mysql"."""
+    if (source, sink) in _PAIRS:
+        return ""
+    return (
+        "a migration goes from PostgreSQL, MySQL, MariaDB or SQLite to PostgreSQL, or from MySQL to MySQL; "
+        "`collect copy` copies the rows between any other two"
+    )
 
 
 async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[str] = ()) -> StructurePlan:
@@ -23,20 +32,13 @@ async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[
 
     Args:
         source: A connection of its own, outside of a transaction.
-        sink: The same, and it may write.
+        sink: The same, and it may write. The two systems must pass `explain_unsupported_pair`.
         exclude: Names or patterns of the source's tables to leave out.
 
     Raises:
-        Permanent: The pair of systems is not supported, or an entry of `exclude` matches no table.
+        Permanent: An entry of `exclude` matches no table.
 
     """
-    is_to_postgresql = isinstance(sink, Postgresql) and isinstance(source, Postgresql | Mysql | Sqlite)
-    if not (is_to_postgresql or (isinstance(source, Mysql) and isinstance(sink, Mysql))):
-        raise Permanent(
-            f"cannot migrate from {source.name} to {sink.name}, only from PostgreSQL, MySQL, MariaDB and SQLite to "
-            "PostgreSQL, and from MySQL to MySQL; `collect copy` copies the rows between any two",
-            code="options",
-        )
     inventory = await take_inventory(source, exclude)
     sink_tables = await _list_sink_tables(sink)
     partners = await _find_partners(source, sink, [*inventory.tables, *inventory.left_out], sink_tables)

@@ -1,4 +1,7 @@
-"""Searches the rows of the source for values that the sink cannot take. Each table is read once, by its server."""
+"""Searches the rows of the source for values that the sink cannot take, or would change.
+
+The server reads each table once. A column that needs a check of `value_changes` is also read by this process.
+"""
 # ruff: noqa: S608 -- identifiers are quoted
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,12 +10,13 @@ from typing import NamedTuple
 from collect_node.plugin import Field
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
-from plugins.sql.database import TIME_KINDS, Column, Database
+from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column, Database
 from plugins.structure.inventory import Inventory, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, Severity
+from plugins.structure.value_changes import ValueChange, choose_value_change
 
 TESTS_PER_STATEMENT = 500
-_BYTES_AND_TEXT = "one database has bytes in this column and the other text, which a copy would convert as Base64"
+ROWS_PER_FETCH = 200
 
 
 class _Test(NamedTuple):
@@ -42,12 +46,14 @@ async def check_values(
     tests = [test for column, target in targets for test in _list_general_tests(source, column, target)]
     if isinstance(sink, Postgresql) and not isinstance(source, Postgresql):
         tests += [test for column, target in targets for test in _list_postgresql_tests(source, column, target)]
-    findings = [
-        Finding("obstacle", "bytes", f"{table}.{column.name}", _BYTES_AND_TEXT, "change the type of either column")
-        for column, target in targets
-        if {column.value_type.kind, target.type.kind} in ({"binary", "text"}, {"binary", "json"})
-        and not column.inferred
-    ]
+    findings = []
+    for column, target in targets:
+        subject = f"{table}.{column.name}"
+        if problem := _explain_mixed_bytes(column, target):
+            findings.append(Finding("obstacle", "bytes", subject, problem, "change the type of either column"))
+        change = choose_value_change(source, sink, column.field, target)
+        if change and (count := await _count_changed_values(source, table, column, change)):
+            findings.append(Finding("loss", change.kind, subject, _count_rows(count, change.problem), change.remedy))
     for start in range(0, len(tests), TESTS_PER_STATEMENT):
         chosen = tests[start : start + TESTS_PER_STATEMENT]
         counts = ", ".join(f"count(CASE WHEN {test.condition} THEN 1 END)" for test in chosen)
@@ -61,6 +67,29 @@ async def check_values(
             if count
         ]
     return findings
+
+
+def _explain_mixed_bytes(column: Column, target: Field) -> str:
+    kinds = {column.value_type.kind, target.type.kind}
+    if column.inferred or "binary" not in kinds or kinds <= {"binary", "null"}:
+        return ""
+    [other] = kinds - {"binary"}
+    if other in ("text", "json"):
+        return "one database has bytes in this column and the other text, which a copy would convert as Base64"
+    return f"one database has bytes in this column and the other the type {other}, and a copy does not convert these"
+
+
+async def _count_changed_values(source: Database, table: str, column: Column, change: ValueChange) -> int:
+    text = column.quoted
+    if isinstance(source, Postgresql):
+        text = f"to_json({text})::text" if column.value_type.kind == "list" else f"{text}::text"
+    where = " OR ".join(f"{text} LIKE {PLACEHOLDER}" for _ in change.patterns)
+    statement = f"SELECT {text} FROM {quote_table(source, table)} WHERE {where}"
+    count = 0
+    async with source.transaction(read_only=True), source.open_cursor(statement, change.patterns) as fetch:
+        while rows := (await fetch(ROWS_PER_FETCH)).rows:
+            count += sum(isinstance(value, str) and bool(change.applies_to(value)) for (value,) in rows)
+    return count
 
 
 def _count_rows(count: int, problem: str) -> str:
@@ -115,7 +144,10 @@ def _list_postgresql_tests(source: Database, column: Column, target: Field) -> I
         escape = "concat(char(92), 'u0000')" if is_mysql else "char(92) || 'u0000'"
         condition = f"instr(replace({text}, char(92, 92), ''), {escape})"
         yield _Test(column.name, condition, "obstacle", "nul", "\\u0000 in JSON, which PostgreSQL's jsonb cannot hold")
-    if column.inferred and kind != "binary":
+    if column.inferred and kind not in ("binary", "text", "json"):
+        problem = f"a BLOB, which a copy does not convert to the sink's type {kind}"
+        yield _Test(column.name, f"typeof({name}) = 'blob'", "obstacle", "blobs", problem)
+    elif column.inferred and kind != "binary":
         problem = "a BLOB, which would arrive as text in Base64"
         remedy = "give all values of the column one class with CAST(... AS BLOB) or CAST(... AS TEXT) in the source"
         yield _Test(column.name, f"typeof({name}) = 'blob'", "loss", "blobs", problem, remedy)

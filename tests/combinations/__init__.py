@@ -8,4 +8,5 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `cases`: the parts and their values. `plan`: the cases that cover every pair of values.
 - `model`: what the sink must hold. `outcomes`: which cases are refused, and which may stop.
 - `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
+- `test_migrations`: the same sources with `collect migrate`, which has no task.
 """

@@ -2,14 +2,16 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Permanent, Record
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record
+from collect_node.plugin.arrow import list_python_values
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plurals import format_count
 from node.cli.failures import format_json
+from node.cli.migrate.endpoints import Endpoints
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.diff_recheck import MAX_SOUGHT_KEYS
 from node.execution.jobs.diff_rows import StreamRows
@@ -17,6 +19,7 @@ from node.execution.jobs.diff_subject import Subject
 from plugins.diff.comparison import compare_batches
 from plugins.diff.results import ComparisonResult, RowDifference
 from plugins.structure.plan import Finding, TablePair
+from plugins.structure.value_changes import ValueChange, choose_value_change
 
 CONCURRENT_TABLES = 4
 """Each has a connection to the source and one to the sink."""
@@ -34,7 +37,10 @@ class TableComparer:
 
     """
 
-    def __init__(self, plugins: JobPlugins, tables: Collection[TablePair], on_read: Callable[[int], None]) -> None:
+    def __init__(
+        self, endpoints: Endpoints, plugins: JobPlugins, tables: Collection[TablePair], on_read: Callable[[int], None]
+    ) -> None:
+        self._endpoints = endpoints
         self._plugins = plugins
         self._tables = {table.source: table for table in tables}
         self._on_read = on_read
@@ -86,7 +92,7 @@ class TableComparer:
             return total
 
     async def _compare_selection(self, name: str, rows: StreamRows, selection: RowSelection) -> ComparisonResult:
-        source = rows.read_source(selection)
+        source = self._read_source(name, rows, selection)
         result = await compare_batches(source, rows.read_sink(selection), rows.copy, rows.key, selection=selection)
         count, reason = rows.rejected
         if count:
@@ -100,9 +106,38 @@ class TableComparer:
             result.differences = [replace(row, key=_spell_source_key(row.key, fields)) for row in result.differences]
         return result
 
-    def _add_caveat(self, kind: str, subject: str, message: str) -> None:
-        finding = Finding("loss", kind, subject, message)
+    async def _read_source(self, name: str, rows: StreamRows, selection: RowSelection) -> AsyncIterator[Batch]:
+        """Also look for the values that the sink has changed in a way that the comparison does not see."""
+        source = self._endpoints.source
+        sink = self._endpoints.sink
+        stored = {sink.fold_case(field.name): field for field in rows.copy.schema.fields}
+        async with contextlib.aclosing(rows.read_source(selection)) as batches:
+            async for batch in batches:
+                for field in batch.schema.fields:
+                    target = stored.get(sink.fold_case(field.name))
+                    change = target and choose_value_change(source, sink, field, target)
+                    if change and _has_changed_value(_list_values(batch, field.name), change):
+                        message = f"the source has {change.problem}"
+                        self._add_caveat(change.kind, f"{name}.{field.name}", message, change.remedy)
+                yield batch
+
+    def _add_caveat(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
+        finding = Finding("loss", kind, subject, message, remedy)
         self.caveats[finding.name] = finding
+
+
+def _list_values(batch: Batch, name: str) -> Iterable[object]:
+    if isinstance(batch.records, Columns):
+        return list_python_values(batch.records.table[name])
+    return (record.get(name) for record in batch.records)
+
+
+def _has_changed_value(values: Iterable[object], change: ValueChange) -> bool:
+    return any(
+        _has_changed_value(value, change) if isinstance(value, list) else change.applies_to(value)
+        for value in values
+        if isinstance(value, str | list)
+    )
 
 
 def _spell_source_key(key: Record, fields: Mapping[str, Field]) -> Record:

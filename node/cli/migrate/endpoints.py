@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from collect_node.plugin import CollectContext, CollectError, PluginContext
+from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.files import detect_database_format
 from node.cli.copy.job import CopyJob, prepare_jobs
@@ -24,12 +24,12 @@ from plugins.registry import Registry
 from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema
+from plugins.structure.planning import explain_unsupported_pair
 
 STATEMENT_SECONDS = 86_400
 """The longest timeout that a connection can have. Building one index of a large table may take hours."""
 MAX_PROMPTS = 3
 _SYSTEMS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
-_PAIRS = {("postgresql", "postgresql"), ("mysql", "postgresql"), ("sqlite", "postgresql"), ("mysql", "mysql")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +67,8 @@ async def _identify_database(db: Database) -> tuple[object, ...]:
 class Endpoints:
     """Raises UsageError for a pair of systems that cannot be migrated. Call `connect` first, and `aclose` at the end.
 
+    It can then connect again, and remembers the passwords that the user has typed.
+
     `source`, `sink`: one connection to each. `source_tables`: the tables that a copy would read.
     """
 
@@ -83,11 +85,8 @@ class Endpoints:
         self._contexts: dict[str, PluginContext] = {}
         self._stack = contextlib.AsyncExitStack()
         systems = tuple(_name_system(spec.url) for spec in self._connections.values())
-        if systems not in _PAIRS:
-            raise UsageError(
-                "a migration goes from PostgreSQL, MySQL, MariaDB or SQLite to PostgreSQL, or from MySQL to MySQL; "
-                "`collect copy` copies the rows between any other two"
-            )
+        if problem := explain_unsupported_pair(*systems):
+            raise UsageError(problem)
         if arguments.follow and systems[0] == "sqlite":
             raise UsageError("SQLite has no log to follow; stop the application, and leave out --follow")
 
@@ -95,7 +94,7 @@ class Endpoints:
         await self._stack.aclose()
 
     async def connect(self) -> None:
-        """Ask for a password if a server refuses the login. Raises CommandError."""
+        """Ask for a password if a server refuses the login. Raises CommandError and Retryable."""
         self.source = await self._sign_in("source")
         self.sink = await self._sign_in("sink")
         if await _identify_database(self.source) == await _identify_database(self.sink):
@@ -110,6 +109,8 @@ class Endpoints:
             await plugin.shutdown()
             try:
                 return await self.keep_connection(role)
+            except Retryable as error:
+                raise Retryable(f"{role}: {error}", code=error.code) from None
             except CollectError as error:
                 spec = self._connections[role]
                 if error.code != "credentials":
@@ -138,11 +139,13 @@ class Endpoints:
             return choose_schema(self.source)
         return next((locate_sink_table(self.sink, table)[0] for table in record.plan.tables), None)
 
-    def format_copy(self, record: MigrationRecord, tables: Collection[str]) -> CopyArguments:
-        """Return the arguments that copy, or compare, these tables of the source."""
+    def format_copy(
+        self, record: MigrationRecord, tables: Collection[str], upserted: Collection[str] = ()
+    ) -> CopyArguments:
+        """Return the arguments that copy, or compare, these tables of the source. All but `upserted` are replaced."""
         others = [glob.escape(name) for name in self.source_tables if name not in tables]
         settings = {"name": "migration", "source.exclude": ["_collect_*", *others]}
-        return self._format_arguments(self._list_table_settings(record, tables) | settings)
+        return self._format_arguments(self._list_table_settings(record, tables, upserted) | settings)
 
     def format_follow(self, record: MigrationRecord, *, watches: bool = False) -> CopyArguments:
         """Return the arguments that follow the log. `watches`: for a second reader, which leaves nothing behind."""
@@ -155,13 +158,16 @@ class Endpoints:
         settings = self._list_table_settings(record, tables) | settings
         return self._format_arguments(settings, follow=True, keep_slot=not watches)
 
-    def _list_table_settings(self, record: MigrationRecord, tables: Collection[str]) -> dict[str, Any]:
+    def _list_table_settings(
+        self, record: MigrationRecord, tables: Collection[str], upserted: Collection[str] = ()
+    ) -> dict[str, Any]:
+        rules: dict[str, dict[str, Any]] = {glob.escape(name): {"mode": "upsert"} for name in upserted}
         settings: dict[str, Any] = {"sink.schema": schema} if (schema := self.choose_sink_schema(record)) else {}
         for table in record.plan.tables:
             if table.skipped_columns and table.source in tables:
                 step = {"plugin": "fields", "drop": [*table.skipped_columns]}
-                settings[f'streams."{glob.escape(table.source)}".transform'] = [step]
-        return settings
+                rules.setdefault(glob.escape(table.source), {})["transform"] = [step]
+        return settings | {"streams": rules} if rules else settings
 
     def _format_arguments(
         self, settings: Mapping[str, Any], *, follow: bool = False, keep_slot: bool = False

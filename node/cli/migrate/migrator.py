@@ -24,7 +24,7 @@ from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
 from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
 from node.cli.migrate.endpoints import Endpoints
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress
-from node.cli.migrate.planning import require_same_structure
+from node.cli.migrate.planning import choose_upserted_tables, require_same_structure
 from node.cli.migrate.report import StepDisplay, listen_for_enter, print_event
 from node.spec.companions import Comparison
 from plugins.migration import guards
@@ -98,6 +98,7 @@ class Migrator:
                 self._display.begin_step("Preparing the sink")
                 await self._run_phase("tables")
                 record.created = await list_created_objects(self._sink, record)
+                record.upserted = await choose_upserted_tables(self._source, self._sink, record)
                 await self._advance("load")
             await suspend_rules(self._records, record)
             if record.step == "load":
@@ -131,8 +132,10 @@ class Migrator:
         followed = record.followed_tables
         self._display.begin_step(f"Loading {format_count(len(followed) + len(record.unloaded), 'table')}")
         if record.unloaded:
-            await self._engine.copy_tables(self._endpoints.format_copy(record, record.unloaded), f"load-{record.loads}")
+            arguments = self._endpoints.format_copy(record, record.unloaded, record.upserted)
+            await self._engine.copy_tables(arguments, f"load-{record.loads}")
             record.unloaded = []
+            record.upserted = []
             await self._records.write_record(record)
         if followed:
             async with self._follow_log() as mirror:
@@ -171,7 +174,7 @@ class Migrator:
         self._display.begin_step("Comparing all rows")
         job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
-        comparer = TableComparer(build_plugins(None), self._plan.tables, self._display.count_rows)
+        comparer = TableComparer(self._endpoints, build_plugins(None), self._plan.tables, self._display.count_rows)
         await self._take_sink_writes()
         await self._source_checksums.take_changed_tables()
         problems = await compare_changes(comparer, ChangedRows(tables={*self._unfollowed}))
@@ -180,10 +183,15 @@ class Migrator:
         if not problems:
             problems = await compare_changes(comparer, ChangedRows(tables=await self._take_sink_writes()))
         self._report.tables = [ComparedTable(name, rows) for name, rows in sorted(comparer.row_counts.items())]
-        self._record.caveats = [*comparer.caveats.values()]
-        if problems or (problems := self._record.list_open_findings()):
+        open_findings = self._list_open_findings(comparer)
+        if problems := problems or open_findings:
             return [*problems, *await self._find_late_writes()]
         return await self._finish_structure()
+
+    def _list_open_findings(self, comparer: TableComparer) -> list[Finding]:
+        """Record the losses that the comparisons have found so far, and return those that are not accepted."""
+        self._record.caveats = [*comparer.caveats.values()]
+        return self._record.list_open_findings()
 
     async def _take_sink_writes(self) -> set[str]:
         return await guards.take_foreign_writes(self._records) | await self._sink_checksums.take_changed_tables()
@@ -203,7 +211,7 @@ class Migrator:
                 stack.push_async_callback(_print_refusals, mirror)
                 pending = PendingRows(comparer, watch, mirror)
                 await pending.compare_all(record.followed_tables)
-            if problems := await self._wait_for_cutover(pending):
+            if problems := await self._wait_for_cutover(comparer, pending):
                 return problems
             self._display.begin_step("Cutting over")
             if pending is not None:
@@ -227,8 +235,11 @@ class Migrator:
         await self._watch.start(context, position)
         return self._watch
 
-    async def _wait_for_cutover(self, pending: PendingRows | None) -> list[Finding]:
-        """Keep comparing the changed rows until the application has stopped. Returns early if rows differ."""
+    async def _wait_for_cutover(self, comparer: TableComparer, pending: PendingRows | None) -> list[Finding]:
+        """Keep comparing the changed rows until the application has stopped.
+
+        Returns early if rows differ or a loss is not accepted, so that nobody stops the application in vain.
+        """
         for _ in range(CONFIRMING_ROUNDS if pending and self._stopped_at is None else 0):
             assert pending is not None
             if problems := await pending.settle():
@@ -237,6 +248,8 @@ class Migrator:
                 break
         if self._stopped_at is not None:
             return []
+        if problems := self._list_open_findings(comparer):
+            return problems
         settled_at = described_at = time.monotonic()
         with listen_for_enter() as entered:
             self._display.announce_readiness()
@@ -246,7 +259,7 @@ class Migrator:
                     await require_same_structure(self._source, self._record)
                     described_at = time.monotonic()
                 if pending is not None and time.monotonic() - settled_at >= SETTLE_SECONDS:
-                    if problems := await pending.settle():
+                    if problems := await pending.settle() or self._list_open_findings(comparer):
                         return problems
                     self._display.show_status(await pending.describe_lag())
                     settled_at = time.monotonic()

@@ -16,11 +16,19 @@ from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
-from plugins.sql.database import Database
+from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import Finding, TablePair
 from plugins.structure.planning import plan_structure
 from plugins.table_names import ALL_SCHEMAS
+
+MIN_UPSERTED_ROWS = 20_000
+"""A smaller table is loaded faster together with others, although its rows are then written twice."""
+_UPSERT_KEY = f"""
+SELECT FROM pg_index JOIN pg_class ON pg_class.oid = indrelid
+WHERE indrelid = to_regclass({PLACEHOLDER}::text) AND indisprimary AND indimmediate AND relkind = 'r'
+  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY(indkey) AND attgenerated <> '')
+"""  # noqa: S608 -- a constant
 
 
 async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) -> MigrationRecord:
@@ -126,6 +134,22 @@ async def _find_partly_published_tables(source: Database, record: MigrationRecor
         for table in await read_tables(source, ALL_SCHEMAS, [*record.followed_tables], record.publication)
         if table.row_filter or not all(column.is_published or column.is_generated for column in table.columns)
     ]
+
+
+async def choose_upserted_tables(source: Database, sink: Database, record: MigrationRecord) -> list[str]:
+    """List the large tables that the migration has just created with a primary key.
+
+    A copy that replaces rows stages them first. An upsert writes them once, and can be repeated after a crash as well.
+    """
+    if record.plan.route == "prepared" or not is_postgresql(sink):
+        return []
+    unloaded = {*record.unloaded}
+    names = []
+    for table in (table for table in record.plan.tables if table.source in unloaded):
+        late_row = f"SELECT 1 FROM {quote_table(source, table.source)} LIMIT 1 OFFSET {MIN_UPSERTED_ROWS}"  # noqa: S608
+        if await source.fetch_rows(late_row) and await sink.fetch_rows(_UPSERT_KEY, quote_table(sink, table.sink)):
+            names.append(table.source)
+    return names
 
 
 async def require_same_structure(db: Database, record: MigrationRecord) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Self
 
 from collect_node.plurals import format_count
+from node.cli.copy.files import shorten_paths
 from node.cli.copy.follower import STATUS_SECONDS
 from node.cli.failures import sanitize_text
 from plugins.definitions import abbreviate_names
@@ -110,7 +111,7 @@ def print_plan(record: MigrationRecord, report: MigrationReport, *, is_final: bo
     tables = record.plan.tables
     rows = sum(table.rows or 0 for table in tables)
     size = format_count(len(tables), "table") + (f" with about {format_count(rows, 'row')}" if rows else "")
-    lines = [f"Plan: {size} from {record.source}. {_ROUTES[record.plan.route]}"]
+    lines = [f"Plan: {size} from {shorten_paths(record.source)}. {_ROUTES[record.plan.route]}"]
     lines += [f"Left out: {', '.join(report.excluded)}"] if report.excluded else []
     lines += _format_findings("Notes", report.notes)
     lines += _format_findings("Accepted", report.accepted, has_remedies=False)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node.plugin import CollectError
+from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.losses import Loss
 from node.cli.copy.messages import INTERRUPTED, translate_message
 from node.cli.copy.session import run_until_signal
@@ -25,12 +25,14 @@ from node.tuning import tune_arrow
 from plugins.migration import cleanup
 from plugins.migration.record import MigrationRecord, MigrationReport, RecordTable, is_postgresql
 from plugins.migration.suspension import restore_rules, validate_rules
-from plugins.structure.plan import Finding
 
 LOCK_SECONDS = 3.0
 """How long to wait for the lock. The server needs a moment to notice that its last holder was killed."""
 HANDOVER_SECONDS = 10.0
 """How long the record stays after the verdict for a command that has asked for the cut-over, but does not read it."""
+MAX_RETRY_SECONDS = 30.0
+"""The wait after a lost connection begins at one second, and doubles up to this."""
+_VALIDATING = "Validating the foreign keys. The application can run meanwhile."
 
 
 def run_migration(arguments: MigrationArguments, output: str) -> int:
@@ -66,18 +68,36 @@ class MigrationSession:
         self._prints_text = prints_text
         self._unfinished: MigrationRecord | None = None
         """The migration that stays in the sink if this call ends now."""
+        self._retry_seconds = 0.0
+        """The last wait before connecting again."""
         self.report = MigrationReport()
 
     async def run(self) -> None:
         """Raises CommandError and CollectError."""
         with tempfile.TemporaryDirectory() as scratch:
-            async with contextlib.aclosing(Endpoints(self._arguments, Path(scratch))) as self._endpoints:
-                await self._endpoints.connect()
-                self._records = await RecordTable.locate(self._endpoints.sink)
-                if self._arguments.dry_run:
-                    await self._show_plan()
-                elif await self._lock_sink():
-                    await self._work_on_migration()
+            self._endpoints = Endpoints(self._arguments, Path(scratch))
+            while True:
+                started = time.monotonic()
+                try:
+                    return await self._connect_and_work()
+                except Retryable as error:
+                    record = self._unfinished
+                    if record is None or record.report or not self._arguments.follow or self._arguments.give_up:
+                        raise
+                    print_event(f"retrying: {translate_message(str(error))}")
+                has_worked = time.monotonic() - started > MAX_RETRY_SECONDS
+                self._retry_seconds = 1 if has_worked else min(2 * self._retry_seconds or 1, MAX_RETRY_SECONDS)
+                await asyncio.sleep(self._retry_seconds)
+
+    async def _connect_and_work(self) -> None:
+        """Each attempt continues the migration as a new call would: nobody has watched the databases in between."""
+        async with contextlib.aclosing(self._endpoints):
+            await self._endpoints.connect()
+            self._records = await RecordTable.locate(self._endpoints.sink)
+            if self._arguments.dry_run:
+                await self._show_plan()
+            elif await self._lock_sink():
+                await self._work_on_migration()
 
     def report_failure(self, message: str, code: int) -> int:
         """Print an error with the ways to go on, and return the exit code."""
@@ -98,22 +118,22 @@ class MigrationSession:
 
     async def _read_record(self) -> MigrationRecord | None:
         record = await self._records.read_record()
+        if self._unfinished is not None and (record is None or record.id != self._unfinished.id):
+            self._unfinished = None  # do not begin again: the application may be using the sink
+            raise CommandError("another `collect migrate` has ended the migration meanwhile; see its output")
         if record is not None and record.source != self._endpoints.source.label:
             raise UsageError(f"the sink has an unfinished migration from {record.source}; name that as the source")
         return record
 
     async def _lock_sink(self) -> bool:
-        """Take the lock, on a session of its own. Returns False if its holder has given a new verdict instead."""
+        """Take the lock, on a session of its own. Returns False if its holder has given a final verdict instead."""
         self._lock = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
         deadline = time.monotonic() + LOCK_SECONDS
         earlier = record.report if (record := await self._read_record()) else None
         has_asked = False
         while not (is_locked := await self._lock.try_lock()) or has_asked:
             record = await self._read_record() if self._arguments.cut_over else None
-            if record is not None and record.report is not None and record.report != earlier:
-                await self._records.withdraw_request()
-                self.report = record.report
-                self._print_verdict()
+            if record is not None and record.report != earlier and await self._adopt_verdict(record):
                 return False
             if is_locked:
                 break
@@ -121,8 +141,26 @@ class MigrationSession:
                 await self._records.request_cutover()  # again, since a call that begins discards older requests
                 has_asked = True
             elif not has_asked and time.monotonic() > deadline:
+                if self._unfinished is not None:
+                    raise Retryable("the sink is locked by another `collect migrate`, or by the lost connection")
                 raise CommandError("another `collect migrate` is working on this sink; wait for it, or stop it")
             await asyncio.sleep(2 * POLL_SECONDS)
+        return True
+
+    async def _adopt_verdict(self, record: MigrationRecord) -> bool:
+        """Show the verdict of another call at once. Returns False while there is none, or it can be overturned."""
+        if record.report is None:
+            return False
+        is_validating = record.step == "clean up" and validates_later(record) and record.validation is None
+        if self.report != record.report:
+            self.report = record.report
+            self._print_verdict()
+            if is_validating:
+                print_event(_VALIDATING)
+        if is_validating:
+            return False
+        await self._records.withdraw_request()
+        self._apply_validation(record)
         return True
 
     async def _show_plan(self) -> None:
@@ -151,6 +189,9 @@ class MigrationSession:
 
     async def _work_on_migration(self) -> None:
         record = await self._read_record()
+        if record is None and self.report.verdict == "safe to switch":  # this call has missed the handover
+            self.report.verdict = "failed"
+            raise CommandError("the other `collect migrate` has ended; its output has the result of the validation")
         if record is None and self._arguments.give_up:
             await self._records.drop()
             print_event("The sink has no unfinished migration.")
@@ -163,6 +204,7 @@ class MigrationSession:
             return
         with contextlib.closing(CopyEngine(record.id)) as engine:
             await engine.lock()
+            await self._records.withdraw_request()
             if record.step == "clean up":
                 assert record.report is not None
                 self.report = msgspec.structs.replace(record.report, verdict="failed")
@@ -202,7 +244,6 @@ class MigrationSession:
             self._plan_reload(record)
         record.report = None
         await self._records.write_record(record)
-        await self._records.withdraw_request()
         await Migrator(self._endpoints, self._records, record, engine, self.report).reach_verdict(
             self._lock, has_stopped=arguments.cut_over
         )
@@ -235,15 +276,19 @@ class MigrationSession:
 
     async def _finish_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
         """Clean up after "safe to switch". The application may already be using the sink."""
-        problems = list[Finding]()
         if validates_later(record):
-            print_event("Validating the foreign keys. The application can run meanwhile.")
-            problems = await Migrator(self._endpoints, self._records, record, engine, self.report).validate_keys()
+            print_event(_VALIDATING)
+            migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
+            record.validation = await migrator.validate_keys()
+            await self._records.write_record(record)
+            self._apply_validation(record)
         await self._hand_over_verdict()
         await self._remove_traces(record, engine)
-        if problems:
+
+    def _apply_validation(self, record: MigrationRecord) -> None:
+        if record.validation:
             self.report.verdict = "not safe to switch"
-            self.report.problems = problems
+            self.report.problems = record.validation
             print_event("The validation has failed, which overturns the verdict.")
             self._print_verdict()
 

@@ -112,8 +112,8 @@ class Migration:
         wait_until(lambda: condition() or self.process.poll() is not None, self.read_text)
         assert self.process.poll() is None, self.read_text()
 
-    def wait_until_ready(self) -> None:
-        self.wait_for(lambda: READY in self.read_text())
+    def wait_until_ready(self, count: int = 1) -> None:
+        self.wait_for(lambda: self.read_text().count(READY) >= count)
 
     def wait_for_end(self, code: int) -> str:
         """Return all that it has printed."""

@@ -19,6 +19,7 @@ from tests.node.cli.migrate.conftest import (
     run_migration,
     start_migration,
 )
+from tests.plugins.databases import ScratchDatabase
 
 OLD_CLUB = """
     CREATE TABLE Roles (Id INTEGER PRIMARY KEY, Name TEXT, Head INTEGER);
@@ -71,7 +72,9 @@ def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) 
     structure = dump_database(sink, "--schema-only")
     report = read_report(source, sink, "--yes", code=1)
     assert (report.verdict, sorted(list_problems(report))) == ("not ready", ["column:members.nickname", "table:cache"])
-    assert "Ready to migrate" in run_migration(source, sink, *CHOICES, "--dry-run")
+    plan = run_migration(source, sink, *CHOICES, "--dry-run")
+    assert "Ready to migrate" in plan
+    assert " from club.db. " in plan
     assert "(roles: 3 rows)" in run_migration(source, sink, *CHOICES, code=2)
     assert dump_database(sink) == before
 
@@ -85,12 +88,50 @@ def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) 
 
 
 def test_what_cannot_be_proven_is_an_obstacle(postgresql: str) -> None:
-    source = create_database(postgresql, "CREATE TABLE files (name bytea, content text)")
-    sink = create_sink(postgresql, "CREATE TABLE files (name text, content bytea)")
+    source = create_database(postgresql, "CREATE TABLE files (name bytea, content text, id bytea)")
+    sink = create_sink(postgresql, "CREATE TABLE files (name text, content bytea, id uuid)")
     report = read_report(source, sink, "--accept", "*", code=1)
-    assert list_problems(report) == ["bytes:files.name", "bytes:files.content"]
+    assert list_problems(report) == ["bytes:files.name", "bytes:files.content", "bytes:files.id"]
     assert "no-tables" in list_problems(read_report(create_database(postgresql), sink, code=1))
     run_migration(source, source.replace("127.0.0.1", "localhost"), "--yes", code=2)
+
+
+CHANGED_VALUES = [
+    ("json", '[{"a": {"b": 1, "b": 2}}]', "jsonb", "duplicate-keys"),
+    ("text", r'{"a": 1, "\u0061": 2}', "jsonb", "duplicate-keys"),
+    ("text", '{"a": {"a": 1}, "b": [{"a": "a"}, {"a": 1}]}', "jsonb", ""),
+    ("json", '{"a": 1, "a": 2}', "json", ""),
+    ("text", "a ", "char(3)", "trailing-spaces"),
+    ("text", " a", "char(3)", ""),
+    ("text", "2024-01-01 10:00:00-00:30", "timestamp", "time-offset"),
+    ("text", "2024-01-01 10:00:00+00:00", "timestamp", ""),
+    ("text", "2024-01-01 10:00:00+02:00", "timestamptz", ""),
+]
+"""The type in the source, a value, the type in the sink, and the kind of the loss."""
+
+
+@pytest.mark.parametrize("system", ["sqlite", "postgresql", "mariadb"])
+def test_values_that_the_sink_changes_unseen_are_losses(
+    system: str, postgresql: str, request: pytest.FixtureRequest
+) -> None:
+    cases = [*CHANGED_VALUES]
+    if system == "postgresql":
+        cases.append(("json[]", r'{"{\"a\": 1, \"a\": 2}"}', "jsonb[]", "duplicate-keys"))
+    given, values, stored, kinds = zip(*cases, strict=True)
+    old, new = (
+        f"CREATE TABLE t ({', '.join(f'c{n} {name}' for n, name in enumerate(names))})" for names in (given, stored)
+    )
+    insert = "INSERT INTO t VALUES ('" + "', '".join(values) + "')"
+    source = "old.db"
+    if system == "sqlite":
+        with contextlib.closing(sqlite3.connect(source)) as db:
+            db.executescript(f"{old}; {insert}")
+    else:
+        database = ScratchDatabase(request.getfixturevalue(system))
+        database.run(old, insert.replace("\\", "\\\\") if system == "mariadb" else insert)
+        source = database.url
+    report = read_report(source, create_sink(postgresql, new), code=1)
+    assert list_problems(report) == [f"{kind}:t.c{n}" for n, kind in enumerate(kinds) if kind]
 
 
 def test_a_publication_must_have_whole_tables(postgresql_logical: str) -> None:

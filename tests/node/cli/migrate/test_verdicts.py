@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.cli.migrate.planning import MIN_UPSERTED_ROWS
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import (
     SHOP,
@@ -94,6 +95,71 @@ def test_planted_faults_never_get_safe_to_switch(postgresql_logical: str) -> Non
     gate.remove()
     assert dump_database(sink) == expected
     require_no_traces(source)
+
+
+def test_a_lost_connection_is_retried_and_the_cut_over_awaits_the_validation(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical)
+    gate = Gate(sink)
+    gate.close_at(STEPS["validate"])
+    with start_migration(source, sink, "--follow") as migration:
+        migration.wait_until_ready()
+        for count, url in enumerate((source, sink), 2):
+            sessions = f"pg_stat_activity WHERE datname = '{url.rpartition('/')[2]}' AND application_name <> 'psql'"
+            run_psql(source, f"SELECT pg_terminate_backend(pid) FROM {sessions}")
+            run_psql(source, f"UPDATE orders SET total = {count} WHERE id = 1")
+            migration.wait_until_ready(count)
+        assert "retrying: " in migration.read_text()
+        with start_migration(source, sink, "--cut-over") as cutover:
+            cutover.wait_for(lambda: "Safe to switch" in cutover.read_text() and gate.is_holding())
+            assert run_psql(sink, "SELECT total FROM orders WHERE id = 1") == ["3.00"]
+            orphan = "SET session_replication_role = replica; DELETE FROM customers WHERE id = 1"
+            run_psql(f"{postgresql_logical}/{sink.rpartition('/')[2]}", orphan)
+            gate.open()
+            for command in (cutover, migration):
+                assert command.process.wait(200) == 1, command.read_text()
+                assert "overturns the verdict" in command.read_text()
+    require_no_traces(source)
+
+
+def test_a_duplicate_key_that_comes_after_the_plan_must_be_accepted(mariadb: str, postgresql: str) -> None:
+    source = ScratchDatabase(mariadb)
+    source.run("CREATE TABLE notes (id int PRIMARY KEY, body json)", """INSERT INTO notes VALUES (1, '{"a": 2}')""")
+    sink = create_sink(postgresql, "CREATE TABLE notes (id int PRIMARY KEY, body jsonb)")
+    with start_migration(source.url, sink, "--follow", "-o", "json") as migration:
+        migration.wait_until_ready()
+        source.run("""UPDATE notes SET body = '{"a": 1, "a": 2}'""")
+        assert list_problems(migration.read_report(1)) == ["duplicate-keys:notes.body"]
+    assert list_problems(read_report(source.url, sink, "--cut-over", code=1)) == ["duplicate-keys:notes.body"]
+    report = read_report(source.url, sink, "--cut-over", "--accept", "duplicate-keys:notes.body")
+    assert [finding.name for finding in report.accepted] == ["duplicate-keys:notes.body"]
+
+
+def test_a_large_table_is_loaded_without_staging_and_survives_a_kill(postgresql: str) -> None:
+    source = create_database(
+        postgresql,
+        f"""
+        CREATE TABLE "a=""b" (id int PRIMARY KEY, note text);
+        INSERT INTO "a=""b" SELECT n, md5(n::text) FROM generate_series(0, {MIN_UPSERTED_ROWS}) AS n;
+        CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE);
+        INSERT INTO deferred SELECT id FROM "a=""b"
+        """,
+    )
+    sink = create_sink(postgresql)
+    gate = Gate(sink)
+    gate.close_at("CREATE TABLE .*_collect_(?!migration)")
+    copies = """SELECT 1 FROM pg_stat_activity WHERE wait_event = 'transactionid' AND query LIKE 'COPY %"a=""b"%'"""
+    with start_migration(source, sink) as migration, connect_session(sink) as session:
+        migration.wait_for(gate.is_holding)
+        session.run("BEGIN")
+        session.run(f"""INSERT INTO "a=""b" VALUES ({MIN_UPSERTED_ROWS}, 'in the way')""")
+        gate.open()
+        migration.wait_for(lambda: run_psql(sink, copies))
+        migration.kill()
+        session.run("COMMIT")
+    run_migration(source, sink)
+    gate.remove()
+    assert dump_database(sink) == dump_database(source)
 
 
 def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:

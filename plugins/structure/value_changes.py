@@ -1,0 +1,98 @@
+"""Recognizes the texts that a column of the sink takes without an error, but of which it drops a part.
+
+A comparison reads both sides as the sink's type, so it finds these values equal. Therefore the plan searches all rows
+of the source for them, and each comparison searches the rows that it reads.
+
+Another spelling of the same value is no loss: the spaces in JSON, the capitals in a UUID, or "+7" in an integer.
+"""
+
+import json
+import re
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from collect_node.plugin import Field
+from plugins.mysql.dialect import Mysql
+from plugins.sql.database import Database
+
+_OFFSET = re.compile(r":\d\d(\.\d*)? ?[+-][0:]*[1-9][\d:]*\s*$")
+
+
+class ValueChange(NamedTuple):
+    """One way in which a column changes values.
+
+    `kind` and `remedy`: as in a `Finding`. `problem`: follows "a row has". `applies_to`: checks the text of a value.
+    `patterns`: each such text is LIKE one of them.
+    """
+
+    kind: str
+    problem: str
+    remedy: str
+    applies_to: Callable[[str], object]
+    patterns: Sequence[str]
+
+
+def has_duplicate_keys(text: str) -> bool:
+    """Check the objects of a JSON text at all levels. Keys are compared without their escapes."""
+    try:
+        _DECODER.decode(text)
+    except (_DuplicateKey, RecursionError):  # what is too deep to check is not proven
+        return True
+    except ValueError:  # the sink refuses it
+        pass
+    return False
+
+
+class _DuplicateKey(Exception):
+    pass
+
+
+def _require_unique_keys(pairs: list[tuple[str, object]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        raise _DuplicateKey
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_require_unique_keys, parse_int=len, parse_float=len, strict=False)
+
+_DUPLICATE_KEYS = ValueChange(
+    "duplicate-keys",
+    "a JSON object that repeats a key, of whose values the sink's column keeps only one",
+    "correct the rows in the source, or give the sink a column that keeps the text",
+    has_duplicate_keys,
+    ["%,%"],
+)
+_TRAILING_SPACES = ValueChange(
+    "trailing-spaces",
+    "spaces at the end, which the sink's CHAR column cannot tell from its padding",
+    "correct the rows in the source, or make the sink's column a VARCHAR",
+    lambda text: text.endswith(" "),
+    ["% "],
+)
+_TIME_OFFSET = ValueChange(
+    "time-offset",
+    "a time with an offset, which would arrive in UTC in a column without a time zone",
+    "correct the rows in the source, or give the sink's column a time zone",
+    _OFFSET.search,
+    ["%:%+%", "%:%-%"],
+)
+
+
+def choose_value_change(source: Database, sink: Database, given: Field, target: Field) -> ValueChange | None:
+    """Return what the sink's column `target` may do to the values of the source's column `given`, if anything."""
+    is_text = given.type.kind == "text" or given.inferred
+    if _is_binary_json(sink, target) and not _is_binary_json(source, given):
+        is_json = given.type.kind == "json" or _get_declaration(given).startswith("json")
+        return _DUPLICATE_KEYS if is_text or is_json else None
+    if is_text and target.is_padded and not given.is_padded:
+        return _TRAILING_SPACES
+    return _TIME_OFFSET if is_text and target.type.kind == "datetime" else None
+
+
+def _get_declaration(field: Field) -> str:
+    return field.native[1] if field.native else ""
+
+
+def _is_binary_json(db: Database, field: Field) -> bool:
+    if isinstance(db, Mysql):
+        return _get_declaration(field) == "json" and not db.is_mariadb
+    return bool(field.native and field.native[0] == "postgresql" and field.native[1].rstrip("[]") == "jsonb")
