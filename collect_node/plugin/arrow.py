@@ -4,6 +4,7 @@ Each type has one Arrow type, with two exceptions, which are strings in Arrow: `
 precision or more than Arrow's 76 digits. The length of a text is not part of its Arrow type.
 """
 
+import binascii
 import contextlib
 import datetime as dt
 from collections.abc import Collection, Sequence
@@ -214,6 +215,8 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
     with contextlib.suppress(pa.ArrowException):
         if own.kind == "text":
             return _parse_column(column.cast(pa.string()), target)
+        if own.kind == "uuid" and target == types.TEXT:
+            return _format_uuids(column)
         if own == target or (types.widen_type(own, target) == target and arrow_type != pa.string()):
             # Arrow's cast between structs may drop fields
             return column.cast(arrow_type) if own == target or own.kind not in types.NESTED_KINDS else None
@@ -250,8 +253,8 @@ def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | Non
             return texts.cast(arrow_type) if pc.min(pc.binary_length(texts)).as_py() == len("2024-01-31") else None
         case "decimal":
             return _parse_decimals(texts, target) if arrow_type != pa.string() else None
-        case "float64":
-            return _parse_floats(texts)
+        case "float64" | "uuid":
+            return _parse_floats(texts) if target.kind == "float64" else _parse_uuids(texts)
         case kind if kind in types.INTEGER_RANGES:
             return texts.cast(arrow_type) if _are_plain_digits(texts, 1, MAX_DECIMAL_DIGITS) else None
     if target.kind not in _PLAIN_TIMES or not _match_texts(texts, _PLAIN_TIMES[target.kind]):
@@ -259,6 +262,25 @@ def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | Non
     if target.kind == "time":  # Arrow has no cast from text to a time
         return pc.binary_join_element_wise("1970-01-01", texts, "T").cast(pa.timestamp(target.unit)).cast(arrow_type)
     return texts.cast(arrow_type)
+
+
+def _format_uuids(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    values = column.combine_chunks().storage
+    digits = binascii.hexlify(values.buffers()[1][values.offset * 16 : (values.offset + len(values)) * 16])
+    texts = pa.Array.from_buffers(pa.binary(32), len(values), [None, pa.py_buffer(digits)]).cast(pa.binary())
+    for index in (20, 16, 12, 8):
+        texts = pc.binary_replace_slice(texts, index, index, "-")
+    return pa.chunked_array([pc.if_else(values.is_valid(), texts.view(pa.string()), None)])
+
+
+def _parse_uuids(texts: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    if not _match_texts(texts, "[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:xdigit:]]{12}"):
+        return None
+    filled = texts.fill_null("0" * 32).combine_chunks()
+    joined = pc.binary_join(pa.ListArray.from_arrays([0, len(filled)], filled), "")[0].as_py()
+    data = pa.py_buffer(bytes.fromhex(joined.replace("-", "")))
+    values = pa.Array.from_buffers(pa.binary(16), len(filled), [texts.is_valid().combine_chunks().buffers()[1], data])
+    return pa.chunked_array([pa.ExtensionArray.from_storage(pa.uuid(), values)])
 
 
 def _match_texts(texts: pa.ChunkedArray, pattern: str) -> bool:

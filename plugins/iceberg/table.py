@@ -35,7 +35,7 @@ class IcebergTable(LakeTable[Any]):
     def choose_type(cls, source: Type) -> Type:
         if source.kind in ("int8", "int16"):
             return Type("int32")
-        return Type(source.kind) if source.kind in ("time", "uuid") else super().choose_type(source)
+        return source if source.kind == "uuid" else super().choose_type(source)  # Spark refuses the type time
 
     def build_file_schema(self, snapshot: Snapshot | None, schema: Schema) -> "pa.Schema":
         from plugins.iceberg.schemas import add_field_ids, to_iceberg_schema

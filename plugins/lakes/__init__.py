@@ -3,6 +3,7 @@
     table     what a format supplies: loading a snapshot, committing files, and expiring snapshots
     sink      stages the files of shards, and publishes them
     source    reads one snapshot, file by file
+    exact_types  remembers the types that a format stores as another one
     state     the positions and the commits that a task keeps next to its table
     staging   turns batches into Parquet files
     merging   turns staged files into a table commit: upserts, deletes, wider types and compaction

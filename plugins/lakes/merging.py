@@ -20,6 +20,7 @@ from collect_node.plugin.tables import DELETED_AT, check_added_values, explain_l
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
+from plugins.lakes.exact_types import merge_exact_types
 from plugins.lakes.staging import FIELD_ID, describe_file, encode_keys, number_rows, split_partitions, write_parquet
 from plugins.lakes.state import PendingCommit, StagedFile, StagedRows, TableRecord
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
@@ -149,6 +150,7 @@ class TableEdit:
         self._stored = {file.name: file for file in (snapshot.files if snapshot else ())}
         self._files = dict(self._stored)
         self._partition = snapshot.partition if snapshot else ()
+        self._exact_types = snapshot.read_exact_types() if snapshot else {}
         self._widened: list[DataFile] = []
         self.written: list[str] = []
 
@@ -159,7 +161,7 @@ class TableEdit:
             added=[file for name, file in self._files.items() if name not in self._stored] + self._widened,
             removed=[file for name, file in self._stored.items() if name not in self._files],
             marker=marker,
-            own_columns=format_own_columns(self._snapshot, self._schema),
+            own_columns=format_own_columns(self._snapshot, self._schema, self._exact_types),
             is_compaction=is_compaction,
         )
 
@@ -197,6 +199,9 @@ class TableEdit:
         if pending.replaces:
             self._files = {}
             match_key = staged.key or self._choose_match_key(staged, kept)
+        if pending.replaces and not self._table.context.site:
+            self._exact_types |= staged.exact_types
+        self._exact_types = merge_exact_types([self._exact_types, staged.exact_types])
         if staged.columns:
             self._partition = staged.partition
         if old != self._schema.fields[: len(old)]:

@@ -30,6 +30,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
+from plugins.lakes.exact_types import merge_exact_types
 from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, Snapshot, TableCommit
@@ -48,7 +49,9 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     last = next((part for part in reversed(listed) if part.columns), StagedRows())
     columns = unify_columns([part.columns for part in listed])
     written = sorted({name for part in listed for name in part.written})
-    return replace(last, columns=columns, written=written, files=[file for part in listed for file in part.files])
+    files = [file for part in listed for file in part.files]
+    exact_types = merge_exact_types(part.exact_types for part in listed)
+    return replace(last, columns=columns, written=written, files=files, exact_types=exact_types)
 
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
@@ -88,7 +91,8 @@ def _commit_for_site(table: LakeTable[Any], snapshot: Snapshot | None, change: T
 
 
 def _describe_own(snapshot: Snapshot) -> object:
-    return snapshot.marker, snapshot.schema, [*snapshot.partition], {file.name for file in snapshot.files}
+    names = {file.name for file in snapshot.files}
+    return snapshot.marker, snapshot.schema, snapshot.own_columns, [*snapshot.partition], names
 
 
 def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdit, change: TableCommit) -> bool:

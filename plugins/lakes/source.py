@@ -4,16 +4,29 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, Columns, Permanent, ShardPlan, Source, Stream
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Columns,
+    Permanent,
+    Record,
+    ShardPlan,
+    Source,
+    Stream,
+)
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 SHARD_BYTES = 64 << 20
 MAX_SHARDS = 64
@@ -25,6 +38,17 @@ def _split_path(path: str) -> tuple[str, str]:
     path = path.rstrip("/")
     end = (path.rfind("/") if "/" in path else path.find(":")) + 1
     return path[:end], path[end:]
+
+
+def _build_records(rows: "pa.Table", exact: "pa.Schema", *, accepts_columns: bool) -> Columns | list[Record]:
+    """Give rows their exact types. A value that Arrow's type cannot hold, such as the decimal NaN, stays text."""
+    from plugins.files.formats.parquet_texts import convert_rows
+
+    try:
+        columns = Columns(convert_rows(rows, exact))
+    except ValueError:
+        return Columns(rows).to_json_records()
+    return columns if accepts_columns else columns.to_json_records()
 
 
 class LakeSource(Source[OptionsT]):
@@ -110,14 +134,14 @@ class LakeSource(Source[OptionsT]):
         return [await self.describe_stream(name) for name in names]
 
     async def describe_stream(self, name: str) -> Stream:
-        _, snapshot = await self._load_table(name)
-        return Stream(name=name, records=snapshot.rows, schema=snapshot.schema)
+        table, snapshot = await self._load_table(name)
+        return Stream(name=name, records=snapshot.rows, schema=table.restore_schema(snapshot))
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        _, snapshot = await self._load_table(request.stream)
+        table, snapshot = await self._load_table(request.stream)
         files = len(snapshot.files)
         version = snapshot.version
-        self.schema = snapshot.schema
+        self.schema = table.restore_schema(snapshot)
         count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
         count = 1 if request.hints.get("shards") == 1 else count
         ends = [[version, files * number // count, 0] for number in range(count + 1)]
@@ -132,20 +156,21 @@ class LakeSource(Source[OptionsT]):
         version, first, skipped = position or context.shard.start
         table, snapshot = await self._load_table(stream, version)
         files = sorted(snapshot.files, key=lambda file: file.name)
-        schema = snapshot.schema
+        schema = table.restore_schema(snapshot)
+        exact = arrow.to_arrow_schema(schema)
         if position is None and not snapshot.rows:
             yield Batch(stream, [], None, None, schema=schema)
         for index in range(first, context.shard.end[1]):
-            tables = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(schema))
+            tables = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(snapshot.schema))
             done = 0
             while True:
                 with self._translate_errors():
                     if (rows := await asyncio.to_thread(next, tables, None)) is None:
                         break
                 for start in range(max(0, skipped - done) if index == first else 0, len(rows), context.batch_records):
-                    part = Columns(rows.slice(start, context.batch_records))
-                    records = part if context.accepts_columns else part.to_json_records()
+                    part = rows.slice(start, context.batch_records)
+                    records = _build_records(part, exact, accepts_columns=context.accepts_columns)
                     end = [version, index, done + start + len(part)]
-                    yield Batch(stream, records, position, end, bytes=part.table.nbytes, schema=schema)
+                    yield Batch(stream, records, position, end, bytes=part.nbytes, schema=schema)
                     position = end
                 done += len(rows)

@@ -21,6 +21,7 @@ from plugins.files.formats.parquet_columns import format_columns
 from plugins.files.formats.parquet_tables import conform_table, group_rows, open_part, split_rows
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.partitions import MAX_PARTITIONS, NULL_PARTITION, TIME_UNITS, split_time_unit
+from plugins.lakes.exact_types import choose_exact_type, merge_exact_types
 from plugins.lakes.state import StagedFile, StagedRows
 from plugins.lakes.table import DataFile, LakeTable, PartPath, Snapshot
 
@@ -162,6 +163,7 @@ class RowBuffer:
             key=stored.key,
         )
         self._written: set[str] = set()
+        self._exact_types: dict[str, str] = {}
         self._tables: list[tuple[pa.Table, pa.Array]] = []
         """Rows, and for each whether it is a delete."""
         self._files: list[StagedFile] = []
@@ -197,11 +199,26 @@ class RowBuffer:
             if not columns:
                 _refuse_rows(batch, pa.repeat(True, len(records)), "it has no fields, and a table needs a column")
                 return pa.table({}), deletes
+        self._record_exact_types(batch, table, is_delete=is_delete)
         names = [evolution.get_column(name).name for name in table.column_names]
         table = table.rename_columns(names)
         self._check_rows(batch, table, deletes)
         self._check_lengths(batch, table, deletes)
         return table, deletes
+
+    def _record_exact_types(self, batch: Batch, table: pa.Table, *, is_delete: bool) -> None:
+        """A field that is not declared has no exact type, once it has a value."""
+        declared = {field.name: field.type for field in batch.schema.fields if not field.inferred}
+        filled = [name for name in table.column_names if table[name].null_count < len(table)]
+        exact_types = {}
+        for name in () if is_delete else {*declared, *filled}:
+            column = self._evolution.get_column(name)
+            exact = column.type
+            own = declared.get(name, column.type)
+            if self._table.choose_type(own) == column.type and name not in self._table.options.types:
+                exact = choose_exact_type(own, column.type)
+            exact_types[column.name] = "" if exact == column.type else str(exact)
+        self._exact_types = merge_exact_types([self._exact_types, exact_types])
 
     def _check_lengths(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
         limits = self._snapshot.max_lengths if self._snapshot else {}
@@ -304,6 +321,7 @@ class RowBuffer:
             source_key=self.spell_names(self.source_key),
             partition=self._partition,
             files=files,
+            exact_types=self._exact_types,
         )
 
     def discard_files(self) -> None:

@@ -41,6 +41,7 @@ class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
 
     `columns`: what they need, as `format_columns` spells it. `written`: the columns that the source has, in lower case.
     `source_key`: the primary key of the source, by which replaced rows keep the values of the user's columns.
+    `exact_types`: see that module.
     """
 
     columns: Sequence[str] = ()
@@ -49,6 +50,7 @@ class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
     source_key: Sequence[str] = ()
     partition: Sequence[str] = ()
     files: Sequence[StagedFile] = ()
+    exact_types: Mapping[str, str] = {}
 
 
 class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ later. All methods but `open` run in threads.
 
 The table property `collect.columns` lists the columns that a sink has created, with their types. Every other column is
 the user's: no commit changes its type or drops it. The property is part of the table, so it cannot outlive the table.
+A column that has an exact type (see `exact_types`) lists it after its own type and a tab.
 """
 
 import contextlib
@@ -178,20 +179,31 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     def list_fixed_columns(self) -> list[Field]:
         """List the columns that the user has created or changed."""
+        own = self.read_exact_types()
+        return [field for field in self.schema.fields if field.name not in own]
+
+    def read_exact_types(self) -> dict[str, str]:
+        """Return the `ExactTypes` of the columns that a sink has created, and that nobody has changed."""
         own: dict[str, str] = {}
         with contextlib.suppress(msgspec.DecodeError):
             own = msgspec.json.decode(self.own_columns, type=dict[str, str])
-        return [field for field in self.schema.fields if own.get(field.name) != str(field.type) or not field.nullable]
+        exact_types = {}
+        for field in self.schema.fields:
+            stored, _, exact = own.get(field.name, "").partition("\t")
+            if stored == str(field.type) and field.nullable:
+                exact_types[field.name] = exact
+        return exact_types
 
     def is_user_table(self) -> bool:
         """Tell whether the user has created the table. In a table of a sink, the first column is its own."""
         return any(field in self.list_fixed_columns() for field in self.schema.fields[:1])
 
 
-def format_own_columns(snapshot: Snapshot | None, schema: Schema) -> str:
+def format_own_columns(snapshot: Snapshot | None, schema: Schema, exact_types: Mapping[str, str]) -> str:
     """Return `TableCommit.own_columns` for a commit that gives the table these columns."""
     fixed = {field.name for field in snapshot.list_fixed_columns()} if snapshot else set()
-    own = {field.name: str(field.type) for field in schema.fields if field.name not in fixed}
+    fields = (field for field in schema.fields if field.name not in fixed)
+    own = {field.name: f"{field.type}\t{exact_types.get(field.name, '')}".rstrip() for field in fields}
     return msgspec.json.encode(own).decode() if own else ""
 
 
@@ -269,6 +281,15 @@ class LakeTable(ABC, Generic[OptionsT]):
             return source if 0 < (source.precision or 0) <= MAX_DECIMAL_DIGITS else types.TEXT
         is_text = source.kind in ("time", "duration", "interval", "uuid", "json", "struct")
         return types.TEXT if is_text else Type(source.kind)
+
+    def restore_schema(self, snapshot: Snapshot) -> Schema:
+        """Return the columns of a snapshot with the types that they had in the source of its sink."""
+        fields = snapshot.schema.index_fields()
+        for name, text in snapshot.read_exact_types().items():
+            with contextlib.suppress(ValueError):
+                if text and self.choose_type(exact := types.parse_type(text)) == fields[name].type:
+                    fields[name] = Field(name, exact)
+        return Schema(tuple(fields.values()), snapshot.schema.key)
 
     def build_file_schema(self, snapshot: Snapshot | None, schema: Schema) -> "pa.Schema":
         """Return the schema of new files, if a commit on top of the snapshot gives the table these columns.

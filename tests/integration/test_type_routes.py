@@ -215,14 +215,14 @@ class Mongo(System):
 
 class Parquet(System):
     def __init__(self, folder: Path) -> None:
-        self.folder, self.plugin = folder, {"plugin": "parquet", "path": folder.name}
+        self.folder, self.plugin = folder, {"plugin": "parquet", "path": folder.name, "native_types": True}
 
     def load(self, rows: Rows) -> None:
         table = pa.Table.from_pylist([row | {"doc": to_sql_value(row["doc"])} for row in rows])  # noqa: F841
         casts = ", ".join(f"{name}::{types.parquet} AS {name}" for name, types in COLUMNS.items())
         with duckdb.connect() as db:
             db.execute(f"COPY (SELECT {casts} FROM \"table\") TO '{self.folder}.parquet'")
-        self.plugin["path"] += ".parquet"
+        self.plugin = {"plugin": "parquet", "path": f"{self.folder.name}.parquet"}
 
     def read(self) -> tuple[dict[str, Any], Rows]:
         with duckdb.connect() as db:

@@ -4,9 +4,11 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
 
     check_databases  copies real databases into five kinds of sinks, and into their own empty schemas
     check_migrations follows Wagtail through all its migrations, and counts the tables that are loaded again
+    check_spark      lets Spark read our Parquet files and lake tables, and reads those of Spark
     check_sqlalchemy writes JSON into MySQL through SQLAlchemy
     databases        creates these databases as their applications do
     debezium         installs and runs Kafka Connect with Debezium
-    downloads        fetches Debian packages and PyPI applications, once
+    downloads        fetches Debian packages, PyPI applications and Maven artifacts, once
     oracle           reads a source and its copy with each system's own driver, and compares all values
+    spark            installs and runs Spark, with Delta Lake and Iceberg
 """

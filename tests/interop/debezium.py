@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import json
-import tempfile
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 import psutil
 from yarl import URL
 
-from tests.interop.downloads import CACHE, run_program
+from tests.interop.downloads import CACHE, fetch_jars
 from tests.ports import reserve_ports
 from tests.servers import find_program, run_server
 
@@ -20,22 +19,6 @@ CONNECT = "org.apache.kafka:connect-runtime:4.4.0"
 DEBEZIUM_VERSION = "3.7.1.Final"
 CONNECTORS = ("postgres", "mysql")
 _CONVERTER = "org.apache.kafka.connect.json.JsonConverter"
-
-
-def fetch_jars(folder: Path, artifact: str) -> Path:
-    """Put `GROUP:NAME:VERSION` and its dependencies into a folder, unless that exists."""
-    if not folder.exists():
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        coordinates = "<groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version>"
-        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            Path(scratch, "pom.xml").write_text(
-                f"<project><modelVersion>4.0.0</modelVersion>{coordinates.format('test', 'test', 1)}<dependencies>"
-                f"<dependency>{coordinates.format(*artifact.split(':'))}</dependency></dependencies></project>"
-            )
-            goal = ("dependency:copy-dependencies", "-DincludeScope=runtime", "-DoutputDirectory=jars")
-            run_program(find_program("mvn"), "-q", "-B", *goal, folder=Path(scratch))
-            Path(scratch, "jars").rename(folder)
-    return folder
 
 
 @dataclasses.dataclass

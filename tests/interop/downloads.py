@@ -38,3 +38,19 @@ def install_application(name: str, *requirements: str) -> Path:
         run_program(folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-compile", *requirements)
         (folder / "ready").touch()
     return folder / "bin"
+
+
+def fetch_jars(folder: Path, artifact: str) -> Path:
+    """Put `GROUP:NAME:VERSION` and its dependencies into a folder, unless that exists."""
+    if not folder.exists():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        coordinates = "<groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version>"
+        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
+            Path(scratch, "pom.xml").write_text(
+                f"<project><modelVersion>4.0.0</modelVersion>{coordinates.format('test', 'test', 1)}<dependencies>"
+                f"<dependency>{coordinates.format(*artifact.split(':'))}</dependency></dependencies></project>"
+            )
+            goal = ("dependency:copy-dependencies", "-DincludeScope=runtime", "-DoutputDirectory=jars")
+            run_program(find_program("mvn"), "-q", "-B", *goal, folder=Path(scratch))
+            Path(scratch, "jars").rename(folder)
+    return folder

@@ -101,6 +101,17 @@ def test_arrow_parses_no_text_differently(text: str, target: Type) -> None:
     _compare_casts(pa.array([text, None]), [text, None], target)
 
 
+@quick
+@given(st.lists(st.none() | st.uuids(), min_size=1, max_size=20))
+def test_uuids_are_cast_to_text_and_back_as_columns(given_values: list[Any]) -> None:
+    array = arrow.build_array(given_values, Type("uuid"))
+    column = pa.chunked_array([array.slice(1), array])
+    texts = arrow.cast_column(column, Type("text"))
+    assert texts is not None
+    assert texts.to_pylist() == [value and str(value) for value in column.to_pylist()]
+    assert arrow.cast_column(texts.slice(1) or texts, Type("uuid")) == (column.slice(1) or column)
+
+
 def _compare_casts(array: pa.Array, given_values: list[Any], target: Type) -> None:
     if (cast := arrow.cast_column(pa.chunked_array([array]), target)) is not None:
         expected = [values.convert_value(value, target) for value in given_values]

@@ -83,6 +83,15 @@ def choose_type(source: Type) -> Type:
     )
 
 
+def choose_portable_type(exact: Type) -> Type:
+    """Return a type with text in place of the parts that Spark refuses in a Parquet file."""
+    has_nanoseconds = exact.kind in ("datetime", "timestamp") and exact.unit == "ns"
+    if exact.kind in ("uuid", "time") or has_nanoseconds or (exact.precision or 0) > COMMON_DIGITS:
+        return types.TEXT
+    children = tuple(replace(child, type=choose_portable_type(child.type)) for child in exact.children)
+    return replace(exact, children=children)
+
+
 def _is_unsized(source: Type) -> bool:
     return source.kind == "decimal" and (source.precision is None or source.precision > MAX_DIGITS)
 

@@ -45,6 +45,13 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
             {"price": "decimal(12,2)", "sold": "date"},
         ),
     ] = {}
+    native_types: Annotated[
+        bool,
+        about(
+            "Store UUIDs, times of day, timestamps with nanoseconds and decimals with more than 38 digits in Parquet's "
+            "own types. By default they are stored as text, because Spark refuses these types.",
+        ),
+    ] = False
     format = "parquet"
 
     def __post_init__(self) -> None:
@@ -55,12 +62,12 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 class ParquetPart(PartWriter):
     """A part that is a Parquet file."""
 
-    def __init__(self, store: FileStore, visible: str, schema: "pa.Schema") -> None:
+    def __init__(self, store: FileStore, visible: str, schema: "pa.Schema", *, is_portable: bool) -> None:
         from plugins.files.formats.parquet_tables import ROW_GROUP_BYTES, TableWriter
 
         super().__init__(store, visible)
         self.max_buffer_bytes = ROW_GROUP_BYTES
-        self.writer = TableWriter(self.write, schema)
+        self.writer = TableWriter(self.write, schema, is_portable=is_portable)
 
     def flush(self) -> None:
         self.writer.flush()
@@ -82,7 +89,7 @@ class ParquetPart(PartWriter):
 class ParquetSink(FileSink[ParquetSinkOptions]):
     """A folder of Parquet files, or a single file."""
 
-    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "types"})
+    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "types", "native_types"})
     format = "parquet"
     typed = True
 
@@ -106,7 +113,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     @staticmethod
     def choose_column(options: ParquetSinkOptions, field: Field) -> Field:
         named = options.types.get(field.name)
-        return Field(field.name, parquet_columns.choose_type(types.parse_type(named) if named else field.type))
+        exact = parquet_columns.choose_type(types.parse_type(named) if named else field.type)
+        return Field(field.name, exact if options.native_types else parquet_columns.choose_portable_type(exact))
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
@@ -171,7 +179,10 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def _build_table(self, batch: Batch) -> "pa.Table":
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
         from plugins.files.formats.parquet_tables import convert_to_table, find_large_integers
+        from plugins.files.formats.parquet_texts import drop_unused_nanoseconds
 
+        if not self.options.native_types:
+            batch = drop_unused_nanoseconds(batch, self._evolution.schema)
         table = convert_to_table(batch, self._evolution, self._overrides)
         self._large_integers = self._large_integers.union(find_large_integers(table))
         self._update_columns()
@@ -241,7 +252,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return super()._ensure_part(folder)
 
     def _create_part_writer(self, visible: str) -> PartWriter:
-        return ParquetPart(self._store, visible, self._schema)
+        return ParquetPart(self._store, visible, self._schema, is_portable=not self.options.native_types)
 
     # ---- reading back
 
@@ -257,16 +268,18 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def _read_schema(self, file: IO[bytes]) -> Schema:
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import open_part
+        from plugins.files.formats.parquet_texts import restore_schema
 
         with open_part(file) as part:
-            return arrow.from_arrow_schema(part.schema_arrow)
+            return arrow.from_arrow_schema(restore_schema(part.schema_arrow))
 
     def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:
         from plugins.files.formats.parquet_tables import open_part, read_selected_rows
+        from plugins.files.formats.parquet_texts import restore_rows
 
         with open_part(file) as part:
             for table in read_selected_rows(part, copy.key[0] if copy.key else "", selection):
-                yield Batch(copy.stream, Columns(table), None, None)
+                yield Batch(copy.stream, Columns(restore_rows(table, self.options.path)), None, None)
 
     # ---- rewriting parts
 
@@ -274,6 +287,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         import pyarrow.compute as pc
 
         from plugins.files.formats.parquet_tables import match_rows, open_part, read_groups, write_tables
+        from plugins.files.formats.parquet_texts import restore_rows
 
         matched = 0
         with self._store.open_file(name) as stream, open_part(stream) as file, contextlib.ExitStack() as exit_stack:
@@ -282,7 +296,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             if remainder is not None:
                 writer = exit_stack.enter_context(write_tables(remainder.write, file.schema_arrow))
             for table in read_groups(file, [erasure.field] if remainder is None else None):
-                matches = match_rows(erasure, table[erasure.field])
+                matches = match_rows(erasure, restore_rows(table.select([erasure.field]), name)[0])
                 matched += matches.true_count
                 if remainder is not None:
                     writer.add(table.filter(pc.invert(matches)))
@@ -292,10 +306,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
+        from plugins.files.formats.parquet_texts import restore_rows
 
         schema = arrow.to_arrow_schema(parquet_columns.parse_columns(columns).schema)
-        with write_tables(file.write, schema) as writer:
+        with write_tables(file.write, schema, is_portable=not self.options.native_types) as writer:
             for name in parts:
                 with self._store.open_file(name) as stream, open_part(stream) as part:
                     for table in read_groups(part):
-                        writer.add(table)
+                        writer.add(restore_rows(table, name))

@@ -102,10 +102,11 @@ class ParquetReader(SegmentReader):
 
     def prepare_output(self, context: CollectContext) -> None:
         from collect_node.plugin import arrow
+        from plugins.files.formats.parquet_texts import restore_schema
 
         super().prepare_output(context)
         with self._translate_errors():
-            fields = arrow.from_arrow_schema(self._wrapped.schema_arrow).index_fields()
+            fields = arrow.from_arrow_schema(restore_schema(self._wrapped.schema_arrow)).index_fields()
             for name in self._int96:
                 if not self._needs_nanoseconds(name):
                     fields[name] = replace(fields[name], type=_to_microseconds(fields[name].type))
@@ -165,13 +166,15 @@ class ParquetReader(SegmentReader):
         return [(number, first) for number, (first, last) in enumerate(bounds) if first < end and last > start]
 
     def _read_from_row(self, start: int) -> "Iterator[pa.RecordBatch]":
+        from plugins.files.formats.parquet_texts import restore_rows
+
         for number, first in self._list_groups(start, max(self._end, start + 1)):
             row_number = first
             declared = self.groups[number].num_rows
             for batch in self._read_group(number):
                 self._resize_batches(batch)
                 if rest := batch.slice(max(start - row_number, 0)):
-                    yield rest
+                    yield restore_rows(rest, self._name)
                 row_number += batch.num_rows
             if row_number != first + declared:
                 raise self._build_corrupt_error(

@@ -29,6 +29,7 @@ from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.values import build_converter
 from plugins.files.formats import parquet_columns
 from plugins.files.formats.parquet_columns import build_conflict_error
+from plugins.files.formats.parquet_texts import build_portable_schema, convert_rows
 
 ROW_GROUP_BYTES = 8 << 20
 """Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
@@ -51,10 +52,14 @@ class _Output:
 
 
 class TableWriter:
-    """Writes one Parquet file through `write`. Tables are buffered until they fill a row group."""
+    """Writes one Parquet file through `write`. Tables are buffered until they fill a row group.
 
-    def __init__(self, write: Callable[[bytes], Any], schema: pa.Schema) -> None:
+    `is_portable`: store the types that Spark refuses as text; see `parquet_texts`.
+    """
+
+    def __init__(self, write: Callable[[bytes], Any], schema: pa.Schema, *, is_portable: bool = False) -> None:
         self.schema = schema
+        self._stored_schema = build_portable_schema(schema) if is_portable else schema
         self.buffered_bytes = 0
         self._output = _Output(write)
         self._tables: list[pa.Table] = []
@@ -71,7 +76,7 @@ class TableWriter:
         self._tables = []
         self.buffered_bytes = 0
         if any(tables):
-            self._ensure_writer().write_table(pa.concat_tables(tables))
+            self._ensure_writer().write_table(convert_rows(pa.concat_tables(tables), self._stored_schema))
 
     def close(self) -> None:
         self.flush()
@@ -86,7 +91,7 @@ class TableWriter:
     def _ensure_writer(self) -> pq.ParquetWriter:
         self._writer = self._writer or pq.ParquetWriter(
             self._output,
-            self.schema,
+            self._stored_schema,
             compression="zstd",
             dictionary_pagesize_limit=DICTIONARY_BYTES,
             store_decimal_as_integer=True,
@@ -96,9 +101,11 @@ class TableWriter:
 
 
 @contextlib.contextmanager
-def write_tables(write: Callable[[bytes], Any], schema: pa.Schema) -> Iterator[TableWriter]:
+def write_tables(
+    write: Callable[[bytes], Any], schema: pa.Schema, *, is_portable: bool = False
+) -> Iterator[TableWriter]:
     """Yield the writer of a file, and finish the file unless there is an error."""
-    writer = TableWriter(write, schema)
+    writer = TableWriter(write, schema, is_portable=is_portable)
     try:
         yield writer
         writer.close()

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import re
 import tempfile
 from decimal import Decimal
 from pathlib import Path
@@ -13,11 +14,13 @@ import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from collect_node.plugin import Columns, Erasure, Field, JsonText, Permanent, Range, Schema, Since, Type, arrow
 from collect_node.plugin.types import build_schema
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb, read_batches
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
+from tests.plugins.lakes.all_types import ALL_TYPES, SAMPLES
 from tests.plugins.sample_data import DATA, needs_data, shared
 
 CORPUS = DATA / "parquet-testing" / "data"
@@ -66,14 +69,17 @@ def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type,
 
     async def copy_twice(base: Path) -> None:
         batches = [make_batch([{"v": None}], schema), make_batch([{"v": value} for value in values], schema)]
-        await ParquetTask(base, {"path": "first.parquet"}).run(batches)
-        await ParquetTask(base, {"path": "second.parquet"}).run(await read_batches(base / "first.parquet"))
+        await ParquetTask(base, {"path": "first.parquet", "native_types": True}).run(batches)
+        await ParquetTask(base, {"path": "texts.parquet"}).run(await read_batches(base / "first.parquet"))
+        second = ParquetTask(base, {"path": "second.parquet", "native_types": True})
+        await second.run(await read_batches(base / "texts.parquet"))
 
     with tempfile.TemporaryDirectory() as folder:
         asyncio.run(copy_twice(Path(folder)))
-        for name in ("first", "second"):
+        narrowed = replace(kind, unit="us") if str(kind) in ("datetime(ns)", "timestamp(ns)") else kind
+        for name, wanted in (("first", kind), ("second", narrowed)):
             stored = pq.ParquetFile(f"{folder}/{name}.parquet").read()["v"]
-            assert arrow.from_arrow_type(stored.type) == kind
+            assert arrow.from_arrow_type(stored.type) == wanted
             assert repr(to_plain_value(stored.to_pylist())) == repr(to_plain_value([None, *values]))
 
 
@@ -111,7 +117,7 @@ DUCKDB_VALUES = {
     "DATE": ["infinity", "-infinity", "0044-03-15 (BC)", "123456-01-01"],
     "TIME": ["23:59:59.999999"],
     "TIMESTAMP": ["infinity", "-infinity", "0001-01-01", "294246-01-01 00:00:00.000001"],
-    "TIMESTAMP_NS": ["2262-04-11 00:00:00.000000001"],
+    "TIMESTAMP_NS": ["2262-04-11 00:00:00.000000001", "infinity", "-infinity"],
     "TIMESTAMPTZ": ["infinity", "2024-01-31 10:00:00.5+02"],
     "UUID": ["ffffffff-0000-4000-8000-000000000001"],
     "JSON": ['{"a": 1.10, "b": 1e400}', "null"],
@@ -125,10 +131,45 @@ DUCKDB_VALUES = {
 async def test_duckdb_reads_its_own_types_and_extremes_from_a_copy(tmp_path: Path, kind: str) -> None:
     rows = ", ".join(["(NULL)", *(f"('{text}')" for text in DUCKDB_VALUES[kind])])
     query_duckdb(f"COPY (SELECT v::{kind} AS v FROM (VALUES {rows}) t(v)) TO '{tmp_path}/x.parquet'")
-    task = ParquetTask(tmp_path)
-    await task.run(await read_batches(tmp_path / "x.parquet"))
+    await ParquetTask(tmp_path, {"path": "texts.parquet"}).run(await read_batches(tmp_path / "x.parquet"))
+    task = ParquetTask(tmp_path, {"native_types": True})
+    await task.run(await read_batches(tmp_path / "texts.parquet"))
     (copy,) = task.list_files()
     assert is_same_table(tmp_path / "x.parquet", copy)
+
+
+async def test_types_that_spark_refuses_are_text(tmp_path: Path) -> None:
+    pq.write_table(ALL_TYPES, tmp_path / "x.parquet")
+    await ParquetTask(tmp_path, {"path": "y.parquet"}).run(await read_batches(tmp_path / "x.parquet"))
+    file = pq.ParquetFile(tmp_path / "y.parquet")
+    assert not re.search(r"UUID|Time\(|nanoseconds|precision=50", str(file.schema))
+    for name in ("uuid", "uuids", "time", "time_ns", "timestamp_ns", "decimal50", "struct"):
+        assert file.read()[name].to_pylist() == SAMPLES[name].list_seen_values(is_lake=False)
+    for columns in (True, False):
+        [ours], [theirs] = [await read_batches(tmp_path / f"{name}.parquet", columns=columns) for name in "yx"]
+        assert (ours.schema, [*ours.records]) == (theirs.schema, [*theirs.records])
+
+
+@pytest.mark.parametrize("columnar", [False, True])
+async def test_nanoseconds_become_text_only_if_a_value_has_them(tmp_path: Path, columnar: bool) -> None:
+    tables = [Columns(pa.table({"v": pa.array([ticks], pa.timestamp("ns"))})) for ticks in (1000, 1)]
+    coarse, fine = (make_batch(rows if columnar else [*rows], build_schema(v="datetime(ns)")) for rows in tables)
+    await (task := ParquetTask(tmp_path)).run([coarse])
+    assert task.select("typeof(v)") == [("TIMESTAMP",)]
+    await task.run([coarse, fine, coarse], generation=1)
+    assert sorted(task.select("v")) == [(f"1970-01-01T00:00:00.00000{digits}",) for digits in ("0001", "1000", "1000")]
+
+
+async def test_a_mark_that_another_program_has_kept_changes_no_value(tmp_path: Path) -> None:
+    def write_marked(values: list[Any]) -> None:
+        field = pa.field("v", pa.array(values).type, metadata={"collect.type": "uuid"})
+        pq.write_table(pa.table([values], pa.schema([field])), tmp_path / "x.parquet")
+
+    write_marked([7])
+    assert [[*batch.records] for batch in await read_batches(tmp_path / "x.parquet")] == [[{"v": 7}]]
+    write_marked(["sixteen letters."])
+    with pytest.raises(Permanent, match=r"x\.parquet: the column 'v' is marked as uuid"):
+        await read_batches(tmp_path / "x.parquet")
 
 
 async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> None:
@@ -147,7 +188,7 @@ async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> No
     ids=lambda file: file.name,
 )
 async def test_a_file_that_duckdb_copies_exactly_is_copied_exactly(tmp_path: Path, file: Path) -> None:
-    task = ParquetTask(tmp_path, {"path": "ours.parquet"})
+    task = ParquetTask(tmp_path, {"path": "ours.parquet", "native_types": True})
     if "corrupt-checksum" in file.name:
         with pytest.raises(Permanent, match="checksum"):
             await read_batches(file)
@@ -166,7 +207,7 @@ async def test_int96_gets_the_unit_that_holds_its_values(tmp_path: Path, moment:
     column = pa.array(["2024-01-31"] * 300 + [moment]).cast(pa.timestamp(unit))
     table = pa.table({"at": column, "nested": pa.StructArray.from_arrays([column], ["at"])})
     pq.write_table(table, tmp_path / "x.parquet", use_deprecated_int96_timestamps=True, store_schema=False)
-    task = ParquetTask(tmp_path)
+    task = ParquetTask(tmp_path, {"native_types": True})
     await task.run(await read_batches(tmp_path / "x.parquet"))
     assert pq.read_table(task.list_files()) == table
 

@@ -57,7 +57,9 @@ async def copy_to_parquet(
     await source.initialize(make_context(options, roots=roots))
     plans = await source.plan(make_request(**request))
     copy = Copy(schema or source.schema, folder=Path(tempfile.mkdtemp(dir=folder)))
-    context = make_context(ParquetSink.Options(path=copy.folder.name, types=dict(types)), roots=roots)
+    context = make_context(
+        ParquetSink.Options(path=copy.folder.name, types=dict(types), native_types=True), roots=roots
+    )
     await sink.initialize(
         replace(context, count_changed_values=lambda *at: copy.changed.update({f"{at[0]}: {at[1]}": at[2]}))
     )

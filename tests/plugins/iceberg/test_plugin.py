@@ -93,7 +93,14 @@ async def test_upserts_by_uuid_and_time(place: Place, key: list[str]) -> None:
     rows = [{"id": uuid.UUID(int=2**127 + number), "at": dt.time(number), "n": 0} for number in range(3)]
     await load_run(place, 1, [rows[0] | {"n": 5}, *rows], schema, mode="upsert", key=key)
     await load_run(place, 2, [changed := rows[1] | {"n": 1}], schema, mode="upsert", key=key)
-    assert place.read_rows() == [rows[0], changed, rows[2]]
+    assert place.read_rows() == [row | {"at": str(row["at"])} for row in (rows[0], changed, rows[2])]
+
+
+@pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+async def test_a_time_column_of_the_user_keeps_its_type(place: Place) -> None:
+    create_other_table(place, pa.schema({"id": pa.int64(), "at": pa.time64("us")}))
+    await load_run(place, 1, rows := [{"id": 1, "at": dt.time(10)}], build_schema(id="int64", at="time"))
+    assert place.read_rows() == rows
 
 
 @settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))

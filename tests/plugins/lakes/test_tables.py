@@ -18,6 +18,7 @@ from pyiceberg.catalog.sql import SqlCatalog
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Columns,
     Field,
     Permanent,
     PositionMoved,
@@ -28,7 +29,8 @@ from collect_node.plugin import (
     build_schema,
     types,
 )
-from collect_node.plugin.arrow import from_arrow_type, list_json_values
+from collect_node.plugin.arrow import from_arrow_schema, from_arrow_type, list_json_values
+from collect_node.plugin.base import read_source
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.testing import (
@@ -46,6 +48,7 @@ from plugins.changes.follower import build_record_schema
 from plugins.lakes import merging
 from plugins.lakes.sink import LakeSink
 from tests.plugins.generated_types import TYPES, generate_values
+from tests.plugins.lakes.all_types import LAKE_TYPES
 from tests.plugins.lakes.formats import FORMATS, Lake
 
 UPSERT: dict[str, Any] = {"mode": "upsert", "key": ["id"]}
@@ -93,6 +96,36 @@ async def test_values_of_any_type_are_stored_exactly_or_refused(lake: Lake, data
     wanted = [None if value is None else convert_value(value, stored) for value in values]
     actual = [None if value is None else convert_value(value, stored) for value in list_json_values(column)]
     assert to_json_value(actual) == to_json_value(wanted)
+
+
+async def read_source_table(lake: Lake) -> tuple[dict[str, str], list[Record]]:
+    options = msgspec.convert(lake.kind.locate("t"), lake.kind.source.Options)
+    context = make_context(options, roots=FolderRoots(lake.root))
+    batches = [batch async for batch in read_source(lake.kind.source(), context, options)]
+    records = sorted((record for batch in batches for record in batch.records), key=lambda record: record["id"])
+    return {field.name: str(field.type) for field in batches[0].schema.fields}, records
+
+
+async def test_the_source_restores_the_types_that_the_sink_was_given(lake: Lake) -> None:
+    table = LAKE_TYPES.drop_columns("json")
+    schema = from_arrow_schema(table.schema)
+    await lake.load(Columns(table), schema=schema, **UPSERT)
+    await lake.load(Columns(table.slice(1)), schema=schema, options={"compact_files": 2}, **UPSERT)
+    kinds, records = await read_source_table(lake)
+    assert kinds == {field.name: str(field.type) for field in schema.fields}
+    assert to_json_value(records) == to_json_value([*Columns(table)])
+
+
+async def test_a_type_is_restored_only_while_all_values_have_it(lake: Lake) -> None:
+    await lake.load([{"id": 1, "v": "24:00:00", "n": "NaN"}], schema=build_schema(v="time", n="decimal(40,1)"))
+    await lake.load([{"id": 2, "v": None, "n": "1.25"}], schema=build_schema(n="decimal(40,2)"))
+    kinds, records = await read_source_table(lake)
+    assert (kinds["v"], kinds["n"], records[0]) == ("time", "decimal(41,2)", {"id": 1, "v": "24:00:00", "n": "NaN"})
+    await lake.load([{"id": 3, "v": "noon"}], schema=build_schema(v="text"))
+    await lake.load([{"id": 4, "v": "10:00:00", "n": "many"}], schema=build_schema(v="time"))
+    assert (await read_source_table(lake))[0] == {"id": "int64", "v": "text", "n": "text"}
+    await lake.load([{"id": 5, "v": "10:00:00"}], schema=build_schema(v="time"), replaces=True)
+    assert (await read_source_table(lake))[0] == {"id": "int64", "v": "time"}
 
 
 async def test_columns_are_added_and_widened(lake: Lake) -> None:

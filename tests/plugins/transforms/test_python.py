@@ -165,7 +165,7 @@ class Route:
         target = f"{self.name}-out.{suffix}"
         ends = {
             "source": {"plugin": source.rpartition(".")[2], "path": source},
-            "sink": {"plugin": suffix, "path": target},
+            "sink": {"plugin": suffix, "path": target, **({"native_types": True} if suffix == "parquet" else {})},
         }
         task = self.run(function, **ends)
         assert task.state == "succeeded", task.error

@@ -122,7 +122,11 @@ def test_replaced_types_are_named(postgresql: str) -> None:
     ]
     assert "warning" not in done.stderr
     lake = read_result(shop, "lake/", "--set", "sink.types.host=text").replaced_types
-    assert lake == {"citext as text": ["sales.users.handle"], "mood[] as list<text>": ["sales.users.moods"]}
+    assert lake == {
+        "citext as text": ["sales.users.handle"],
+        "mood[] as list<text>": ["sales.users.moods"],
+        "uuid as text": ["sales.users.token"],
+    }
     query = read_result(shop, "copy.db", "--query", "SELECT id, host, ages FROM sales.users").replaced_types
     assert query == {"inet as TEXT": ["host"], "integer[] as JSON_TEXT": ["ages"]}
 

@@ -57,7 +57,8 @@ def test_rows_keep_their_types_in_flat_memory_although_one_dict_is_yielded_again
     finally:
         tracemalloc.stop()
     table = pq.read_table("rows.parquet")
-    assert table.to_pylist() == [{"note": None} | build_row(number) for number in range(5000)]
+    rows = [{"note": None} | build_row(number) for number in range(5000)]
+    assert table.to_pylist() == [row | {"uuid": str(row["uuid"])} for row in rows]
     assert table.schema.field("weight").type == pa.float64()
     assert list_leftovers() == []
 

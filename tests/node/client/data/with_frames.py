@@ -32,7 +32,7 @@ PANDAS = {
     "duration": (pd.to_timedelta([1, None], unit="s"), dt.timedelta(seconds=1)),
     "decimal": ([Decimal("2.99"), pd.NA], Decimal("2.99")),
     "bytes": ([b"\xff", None], b"\xff"),
-    "uuid": ([uuid.UUID(int=1), np.nan], uuid.UUID(int=1)),
+    "uuid": ([uuid.UUID(int=1), np.nan], str(uuid.UUID(int=1))),
     "list": ([np.array([1, 2]), None], [1, 2]),
     "dict": ([{"day": NOON.date()}, pd.NaT], {"day": NOON.date()}),
 }

@@ -1,0 +1,109 @@
+"""Stores the types that Spark refuses as text, and restores them. It imports pyarrow, so only workers import it.
+
+`parquet_columns.choose_portable_type` names these types. The metadata of such a column has its exact type.
+"""
+
+import contextlib
+from typing import TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Field, Permanent, Schema, Type, arrow, types
+from collect_node.plugin.arrow_values import fits_nanoseconds, has_infinite_times
+from collect_node.plugin.values import build_converter, convert_value
+from plugins.files.formats.parquet_columns import choose_portable_type
+
+EXACT_TYPE = b"collect.type"
+Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
+
+
+def drop_unused_nanoseconds(batch: Batch, stored: Schema) -> Batch:
+    """Declare timestamps in microseconds until a value is finer, so that those of pandas do not become text."""
+    fields = batch.schema.index_fields()
+    for name, field in fields.items():
+        if field.type.kind in ("datetime", "timestamp") and field.type.unit == "ns" and not field.inferred:
+            coarse = replace(field.type, unit="us")
+            if stored.index_fields().get(name, Field(name, coarse)).type.unit != "ns" and _is_exact_in(batch, name, coarse):
+                fields[name] = replace(field, type=coarse)
+    return replace(batch, schema=replace(batch.schema, fields=tuple(fields.values())))
+
+
+def _is_exact_in(batch: Batch, name: str, target: Type) -> bool:
+    """Check that the values of a field are exact in this type, and that it can still be widened to nanoseconds."""
+    if not isinstance(records := batch.records, Columns):
+        try:
+            array = arrow.build_array([convert_value(record.get(name), target) for record in records], target)
+        except (ValueError, OverflowError):
+            return False
+        return fits_nanoseconds(array)
+    if name not in records.table.column_names:
+        return True
+    column = arrow.cast_column(records.table[name], target)
+    return column is not None and all(map(fits_nanoseconds, column.chunks))
+
+
+def build_portable_schema(schema: pa.Schema) -> pa.Schema:
+    """Return the columns of a file that Spark can read."""
+    return pa.schema(map(_build_portable_field, schema))
+
+
+def _build_portable_field(field: pa.Field) -> pa.Field:
+    exact = arrow.from_arrow_type(field.type)
+    if (portable := choose_portable_type(exact)) == exact:
+        return field
+    return field.with_type(arrow.to_arrow_type(portable)).with_metadata({EXACT_TYPE: str(exact)})
+
+
+def restore_schema(schema: pa.Schema) -> pa.Schema:
+    """Return the columns of a file with their exact types."""
+    return pa.schema(map(_restore_field, schema))
+
+
+def _restore_field(field: pa.Field) -> pa.Field:
+    """Another program may have changed the type of the column, and kept its metadata."""
+    if field.metadata and EXACT_TYPE in field.metadata:
+        with contextlib.suppress(ValueError):
+            exact = types.parse_type(field.metadata[EXACT_TYPE].decode())
+            if choose_portable_type(exact) == arrow.from_arrow_type(field.type):
+                return pa.field(field.name, arrow.to_arrow_type(exact), field.nullable)
+    return field
+
+
+def restore_rows(rows: Rows, file_name: str) -> Rows:
+    """Give the rows of a file their exact types. Raises Permanent if a text is no value of its type."""
+    try:
+        return convert_rows(rows, restore_schema(rows.schema))
+    except ValueError as error:
+        remedy = f"write the file again without the column metadata {EXACT_TYPE.decode()}"
+        raise Permanent(f"{file_name}: {error}; {remedy}", code="source-damaged") from None
+
+
+def convert_rows(rows: Rows, schema: pa.Schema) -> Rows:
+    """Convert between exact types and those in which they are stored, in either direction. Raises ValueError."""
+    for index, (own, field) in enumerate(zip(rows.schema, schema, strict=True)):
+        if own.type != field.type:
+            target = arrow.from_arrow_type(field.type)
+            try:
+                column = _convert_column(pa.table(rows.select([index]))[0], target)
+            except (ValueError, TypeError, OverflowError, pa.ArrowException) as error:
+                problem = f"the column {field.name!r} is marked as {target}, but has another value"
+                raise ValueError(problem) from error
+            rows = rows.set_column(index, field, column if isinstance(rows, pa.Table) else column.combine_chunks())
+    return rows
+
+
+def _convert_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray:
+    if target == types.TEXT and pa.types.is_temporal(column.type) and not any(map(has_infinite_times, column.chunks)):
+        return pc.replace_substring(column.cast(pa.string()), " ", "T")  # all digits, so they sort as times do
+    if target.kind in ("datetime", "timestamp"):
+        with contextlib.suppress(pa.ArrowException):  # infinity
+            return column.cast(arrow.to_arrow_type(target))
+    if (cast := arrow.cast_column(column, target)) is not None:
+        return cast
+    convert = build_converter(target)
+    values = [None if value is None else convert(value) for value in arrow.list_python_values(column)]
+    array = arrow.build_array(values, target)
+    array.validate(full=True)  # the time 24:00:00
+    return pa.chunked_array([array])
