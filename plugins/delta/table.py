@@ -10,7 +10,7 @@ import datetime as dt
 import math
 import re
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, unquote, urlsplit
 
@@ -52,8 +52,11 @@ _KNOWN_FEATURES = {
     *("timestampNtz", "deletionVectors", "vacuumProtocolCheck", "v2Checkpoint", "domainMetadata"),
 }
 """The writer features that need nothing from a commit of whole files, or for whose use `_find_obstacle` looks."""
-_PHYSICAL_NAME = "delta.columnMapping.physicalName"
-_FIELD_ID = "delta.columnMapping.id"
+_READABLE_FEATURES = {
+    *("columnMapping", "deletionVectors", "timestampNtz", "vacuumProtocolCheck", "v2Checkpoint"),
+    *("typeWidening", "typeWidening-preview", "variantType", "variantType-preview"),
+}
+"""The reader features that are understood. A column of the type variant is refused all the same."""
 _MAPPING_MODE = "delta.columnMapping.mode"
 _DECLARED_TEXT = "__CHAR_VARCHAR_TYPE_STRING"
 """In the metadata of a column: its type as Spark has declared it, such as `varchar(10)` or `array<char(2)>`."""
@@ -157,6 +160,7 @@ class DeltaLakeTable(LakeTable[Any]):
             self._check_log(log_files, version)
             table = DeltaTable(self.uri, version, self.storage)
             fields = {field["name"]: field for field in msgspec.json.decode(table.schema().to_json())["fields"]}
+            self._require_readable(table, fields)
             columns = table.metadata().partition_columns
             partition = [fields[name]["metadata"].get(DERIVED, name) for name in columns]
             own = (field for field in fields.values() if not (self.writer and DERIVED in field["metadata"]))
@@ -176,6 +180,19 @@ class DeltaLakeTable(LakeTable[Any]):
             max_lengths={name: length for name, field in fields.items() if (length := _read_max_length(field))},
             handle=log,
         )
+
+    def _require_readable(self, table: "DeltaTable", fields: dict[str, dict[str, Any]]) -> None:
+        """Raise Permanent for a feature or a type that is unknown here, even if the package knows it."""
+        features = sorted({*(table.protocol().reader_features or ())} - _READABLE_FEATURES)
+        unknown = [f"the feature {feature}" for feature in features]
+        for name, field in fields.items():
+            try:
+                _parse_type(field["type"])
+            except ValueError:
+                unknown.insert(0, f"the column {name} of the type {to_text(field['type']):.200}")
+        if unknown:
+            reason = f"the Delta table has {unknown[0]}, which is not supported"
+            raise Permanent(f"{self.options.path}: {reason}; copy it into a table without that", code="table")
 
     def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
         from collect_node.plugin.arrow import list_json_values
@@ -217,22 +234,14 @@ class DeltaLakeTable(LakeTable[Any]):
         from collect_node.plugin.values import convert_value
 
         log: _Log = snapshot.handle
-        names = self._match_columns(log, file.name)
         constants = {
             _name_partition_column(name) if name not in log.fields else name: v for name, v in file.partition.items()
         }
-        wanted = [
-            stored for stored, name in names.items() if (columns is None or name in columns) and name not in constants
-        ]
-        if nested := next((name for name in wanted if _PHYSICAL_NAME in str(log.fields[names[name]]["type"])), ""):
-            reason = f"the column {names[nested]} has fields with column mapping, which is not supported"
-            raise Permanent(f"{self.options.path}: {reason}; export the table without it", code="table")
+        wanted = {*(log.fields if columns is None else columns)} - {*constants}
         mask = self._read_mask(log, file.name) if file.name in log.masked else None
         start = 0
-        for stored in super().read_file(snapshot, file, wanted):
-            rows = (
-                stored.rename_columns([names[name] for name in stored.column_names]) if stored.num_columns else stored
-            )
+        for stored in self._read_mapped_columns(log, file.name, wanted):
+            rows = stored
             for name, value in constants.items():
                 kind = _parse_type(log.fields[name]["type"])
                 constant = arrow.build_array([None if value is None else convert_value(value, kind)], kind)
@@ -243,27 +252,25 @@ class DeltaLakeTable(LakeTable[Any]):
             start += len(stored)
             yield rows
 
-    def _match_columns(self, log: _Log, name: str) -> dict[str, str]:
-        """Return the column of the table for each column of a data file that has one.
+    def _read_mapped_columns(self, log: _Log, name: str, columns: Container[str]) -> Iterator["pa.Table"]:
+        """Yield the rows of a data file with those of these columns that it has, under their names in the table."""
+        from plugins.delta.mapping import MissingFieldIds, match_fields, rename_parts
 
-        The mode `id` of column mapping matches them by field id. The other modes match by name, and ignore its case.
-        """
         mode = _get_settings(log).get(_MAPPING_MODE, "none")
-        stored = read_parquet_schema(self.store, name)
-        if mode == "id":
-            ids = {field.name: (field.metadata or {}).get(b"PARQUET:field_id") for field in stored}
-            if not any(ids.values()):
-                reason = f"the table maps its columns by id, but its file {name} has no field ids"
-                raise Permanent(f"{self.options.path}: {reason}; rewrite it with the engine that made it", code="table")
-            by_id = {str(field["metadata"].get(_FIELD_ID)).encode(): column for column, field in log.fields.items()}
-            return {stored_name: by_id[field_id] for stored_name, field_id in ids.items() if field_id in by_id}
-        folded = {stored_name.lower(): stored_name for stored_name in stored.names}
-        matches = {}
-        for column, field in log.fields.items():
-            physical = field["metadata"].get(_PHYSICAL_NAME, column) if mode == "name" else column
-            if stored_name := physical if physical in stored.names else folded.get(physical.lower()):
-                matches[stored_name] = column
-        return matches
+        try:
+            names = match_fields([*read_parquet_schema(self.store, name)], log.fields.values(), mode)
+            names = {stored: column for stored, column in names.items() if column in columns}
+            for stored_rows in read_parquet(self.store, name, [*names]):
+                rows = stored_rows.select([])
+                for stored, column in names.items():
+                    values = stored_rows[stored].chunk(0)
+                    kind = log.fields[column]["type"]
+                    rows = rows.append_column(column, values if mode == "none" else rename_parts(values, kind, mode))
+                yield rows
+        except MissingFieldIds:
+            reason = f"the table maps its columns by id, but its file {name} has no field ids"
+            remedy = "rewrite it with the engine that made it"
+            raise Permanent(f"{self.options.path}: {reason}; {remedy}", code="table") from None
 
     def _read_mask(self, log: _Log, name: str) -> "pa.Array":
         """Return for each row of a file whether it is still part of the table."""

@@ -5,8 +5,9 @@
     table      what the base calls
     versions   loads a snapshot, commits a change, and expires snapshots
     catalogs   where the current metadata of a table is recorded: in its folder, in a database, or by a REST server
+    folders    finds the metadata file for a source without a catalog
     manifests  the lists of data files
-    rows       reads a data file
+    rows       reads a data file, without its deleted rows
     schemas    maps types and partitioning
     files      lets pyiceberg read and write through a `FileStore`
 

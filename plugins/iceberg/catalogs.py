@@ -34,7 +34,7 @@ KEPT_METADATA_FILES = 100
 """The default of `write.metadata.previous-versions-max`."""
 REQUEST_SECONDS = 60
 MAX_METADATA_BYTES = 256 << 20
-_HINT = "metadata/version-hint.text"
+HINT_FILE = "metadata/version-hint.text"
 _VERSIONED = re.compile(r"v(\d+)(\.gz)?\.metadata\.json")
 _SQL_TABLES = {
     "iceberg_namespace_properties": "catalog_name VARCHAR(255) NOT NULL, namespace VARCHAR(255) NOT NULL, "
@@ -85,14 +85,13 @@ def _apply_updates(base: Version, updates: Sequence[Any]) -> TableMetadata:
 class FolderCatalog(Catalog):
     """The layout of Iceberg's Hadoop tables: a commit creates `metadata/vN.metadata.json`, unless that exists."""
 
-    def __init__(self, files: TableFiles, *, writes: bool) -> None:
+    def __init__(self, files: TableFiles) -> None:
         super().__init__(files)
         self.label = files.location
-        self._writes = writes
 
     def load(self) -> Version | None:
         names = self.files.store.list_files("metadata")
-        if not (versions := _index_versions(names)):
+        if not (versions := index_versions(names)):
             if any(name.endswith(".metadata.json") for name in names):
                 raise self._build_catalog_error()
             return None
@@ -101,8 +100,8 @@ class FolderCatalog(Catalog):
         if CATALOG_PROPERTY in metadata.properties:
             raise self._build_catalog_error()
         self.files.location = normalize_location(metadata.location)  # the folder may have been moved
-        if self._writes and self.files.store.read_file(_HINT) != (hint := b"%d" % max(versions)):
-            self.files.store.replace_file(_HINT, hint)  # the last writer has died, or was late
+        if self.files.store.read_file(HINT_FILE) != (hint := b"%d" % max(versions)):
+            self.files.store.replace_file(HINT_FILE, hint)  # the last writer has died, or was late
         return Version(f"{self.files.location}/{name}", metadata)
 
     def create(self, metadata: TableMetadata) -> Version | None:
@@ -111,17 +110,17 @@ class FolderCatalog(Catalog):
         return Version(f"{self.files.location}/metadata/v1.metadata.json", metadata) if is_created else None
 
     def commit(self, base: Version, updates: Sequence[Any]) -> bool:
-        [number] = _index_versions([base.location.rpartition("/")[2]])
+        [number] = index_versions([base.location.rpartition("/")[2]])
         return self._create_version(number + 1, _apply_updates(base, updates))
 
     def _create_version(self, number: int, metadata: TableMetadata) -> bool:
         store = self.files.store
         if not store.create_exclusive(f"metadata/v{number}.metadata.json", metadata.model_dump_json().encode()):
             return False
-        versions = _index_versions(store.list_files("metadata"))
+        versions = index_versions(store.list_files("metadata"))
         if max(versions) - number > KEPT_METADATA_FILES:  # the name may have been free because it was deleted
             raise Retryable(f"{self.label}: the table has changed many times during a commit", code="conflict")
-        store.replace_file(_HINT, b"%d" % max(versions))
+        store.replace_file(HINT_FILE, b"%d" % max(versions))
         store.remove_files(
             f"metadata/{name}" for version, name in versions.items() if version < number - KEPT_METADATA_FILES
         )
@@ -132,7 +131,8 @@ class FolderCatalog(Catalog):
         return Permanent(f"{problem}; name the catalog in the option `catalog`", code="catalog")
 
 
-def _index_versions(names: Sequence[str]) -> dict[int, str]:
+def index_versions(names: Sequence[str]) -> dict[int, str]:
+    """Return the names of the metadata files of a Hadoop table, by version."""
     return {int(match[1]): name for name in names if (match := _VERSIONED.fullmatch(name))}
 
 

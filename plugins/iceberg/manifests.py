@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 from pyiceberg import manifest as iceberg
 from pyiceberg.conversions import to_bytes
 from pyiceberg.manifest import ManifestEntry, ManifestEntryStatus, ManifestFile
-from pyiceberg.table import DataScan, FileScanTask, snapshots
+from pyiceberg.table import FileScanTask, snapshots
+from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.typedef import Record
 
-from collect_node.plugin import Permanent
 from plugins.iceberg import schemas
 from plugins.iceberg.files import TableFiles
 from plugins.lakes.table import DataFile, TableCommit
@@ -60,14 +60,23 @@ class Manifests:
         """Return the data files by name, from old to new, each with the delete files that apply to it."""
         entries = [entry for manifest in self.read_manifests(snapshot) for entry in manifest.entries]
         entries.sort(key=lambda entry: entry.sequence_number or 0)
-        contents = {entry.data_file.content for entry in entries}
-        if iceberg.DataFileContent.EQUALITY_DELETES in contents:
-            problem = f"{self._files.location}: the table has equality deletes, which pyiceberg cannot read"
-            raise Permanent(f"{problem}; compact it with the engine that has written them", code="table")
-        tasks: Iterable[FileScanTask] = (FileScanTask(entry.data_file) for entry in entries)
-        if snapshot and iceberg.DataFileContent.POSITION_DELETES in contents:
-            tasks = DataScan(metadata, self._files, snapshot_id=snapshot.snapshot_id).plan_files()
-        return {self._files.to_name(task.file.file_path): task for task in tasks}
+        positions = DeleteFileIndex()
+        equalities = defaultdict[object, list[ManifestEntry]](list)
+        for entry in entries:
+            if (file := entry.data_file).content == iceberg.DataFileContent.POSITION_DELETES:
+                positions.add_delete_file(entry, file.partition)
+            elif file.content == iceberg.DataFileContent.EQUALITY_DELETES:
+                is_global = all(str(field.transform) == "void" for field in metadata.specs()[file.spec_id].fields)
+                equalities[None if is_global else (file.spec_id, file.partition)].append(entry)
+        tasks = {}
+        for entry in entries:
+            if (file := entry.data_file).content == iceberg.DataFileContent.DATA:
+                sequence = entry.sequence_number or 0
+                deletes = positions.for_data_file(sequence, file, file.partition)
+                candidates = (*equalities[None], *equalities[file.spec_id, file.partition]) if equalities else ()
+                deletes |= {other.data_file for other in candidates if (other.sequence_number or 0) > sequence}
+                tasks[self._files.to_name(file.file_path)] = FileScanTask(file, deletes)
+        return tasks
 
     def write_snapshot(self, old: TableMetadata, new: TableMetadata, change: TableCommit) -> snapshots.Snapshot:
         """Write the manifests of a change. `new`: the metadata with its schema and its partitioning."""

@@ -1,5 +1,6 @@
-"""The option `catalog`."""
+"""The option `catalog`, and a `path` that names a metadata file."""
 
+import re
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -16,6 +17,14 @@ from collect_node.plugin.options import (
 )
 from plugins.http.sign_in import Auth
 from plugins.sql.connection import SqlOptions
+
+METADATA_SUFFIX = ".metadata.json"
+
+
+def split_metadata_file(path: str) -> tuple[str, str]:
+    """Return the folder of a table, and the name of the metadata file if the path has one."""
+    match = re.fullmatch(rf"(.+[/:]|)metadata/([^/]+{re.escape(METADATA_SUFFIX)})", path)
+    return (match[1].rstrip("/") + "." * (not match[1].endswith("/")), match[2]) if match else (path, "")
 
 
 class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

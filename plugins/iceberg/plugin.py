@@ -5,9 +5,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.options import OptionProblem, PluginUsage
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage
 from plugins.files.stores.address import list_hosts
-from plugins.iceberg.options import IcebergCatalog
+from plugins.iceberg.options import METADATA_SUFFIX, IcebergCatalog, split_metadata_file
 from plugins.iceberg.table import IcebergTable
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
@@ -28,9 +28,19 @@ class _CatalogOptions(LakeOptions):
 class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
     catalog: IcebergCatalog | None = None
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.catalog and split_metadata_file(self.path)[1]:
+            raise InvalidOption("path", "names a metadata file", remedy="name its table's folder, or remove catalog")
+
 
 class IcebergSinkOptions(_CatalogOptions, LakeSinkOptions, kw_only=True):
     catalog: IcebergCatalog | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.path.endswith(METADATA_SUFFIX):
+            raise InvalidOption("path", "names a metadata file", remedy="name the folder of the table")
 
 
 class _CatalogAccess:
@@ -54,7 +64,11 @@ class IcebergSource(_CatalogAccess, LakeSource[IcebergOptions]):
 
     @staticmethod
     def list_paths(options: IcebergOptions) -> Sequence[str]:
-        return (*LakeSource.list_paths(options), *_list_catalog_files(options.catalog))
+        folders = (split_metadata_file(path)[0] for path in LakeSource.list_paths(options))
+        return (*folders, *_list_catalog_files(options.catalog))
+
+    def name_only_table(self) -> str:
+        return split_metadata_file(self.options.path)[0].rstrip("/").rpartition("/")[2]
 
     def select_table(self, name: str, path: str) -> IcebergOptions:
         catalog = self.options.catalog

@@ -5,6 +5,7 @@ A column keeps its id for as long as it keeps its name, even if the table is rep
 
 import datetime as dt
 import itertools
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -60,7 +61,13 @@ def _from_iceberg_type(stored: iceberg.IcebergType) -> Type:
             return types.build_map_type(_from_iceberg_type(stored.key_type), _from_iceberg_type(stored.value_type))
         case iceberg.DecimalType():
             return Type("decimal", stored.precision, stored.scale)
-    return _TYPES.get(str(stored), Type("binary"))  # fixed(n), and geometries as WKB
+        case iceberg.FixedType() | iceberg.GeometryType() | iceberg.GeographyType():  # the last two as WKB
+            return Type("binary")
+        case iceberg.UnknownType():
+            return types.NULL
+    if str(stored) not in _TYPES:
+        raise ValueError(f"a column has the type {stored}")
+    return _TYPES[str(stored)]
 
 
 def to_iceberg_schema(schema: Schema, metadata: TableMetadata | None) -> IcebergSchema:
@@ -143,6 +150,7 @@ def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequenc
             raise Permanent(f"the table cannot be partitioned by {entry!r}: {reason}; {remedy}", code="options")
         field_id = known.get((column.field_id, str(transform))) or next(counter)
         label = make_compatible_name(f"{name}_{unit}" if unit else name)
+        label = re.sub(r"[^\0-~]", lambda match: f"_x{ord(match[0]):X}", label)  # names in Avro are ASCII
         fields.append(PartitionField(column.field_id, field_id, transform, label))
     spec = PartitionSpec(*fields, spec_id=max((spec.spec_id + 1 for spec in earlier), default=0))
     return next((old for old in earlier if old.fields == spec.fields), spec)

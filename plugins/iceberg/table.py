@@ -7,7 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Schema, Type
+from plugins.files.stores.address import open_store
 from plugins.files.stores.store import FileStore
+from plugins.iceberg.options import split_metadata_file
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit
 
 if TYPE_CHECKING:
@@ -29,7 +31,8 @@ class IcebergTable(LakeTable[Any]):
         if not cls._is_imported:  # later calls must not need a thread: all threads may be waiting for them
             await asyncio.to_thread(importlib.import_module, "plugins.iceberg.versions")
             cls._is_imported = True
-        return await super().open(context, writer)
+        folder, _ = split_metadata_file(context.options.path)
+        return cls(context, await open_store(context, folder), writer)
 
     @classmethod
     def choose_type(cls, source: Type) -> Type:

@@ -23,7 +23,9 @@ from plugins.files.writing.partitions import split_time_unit
 from plugins.iceberg import rows, schemas
 from plugins.iceberg.catalogs import CATALOG_PROPERTY, Catalog, FolderCatalog, RestCatalog, SqlCatalog, Version
 from plugins.iceberg.files import TableFiles, normalize_location
+from plugins.iceberg.folders import FolderReader
 from plugins.iceberg.manifests import Manifests, describe_files
+from plugins.iceberg.options import split_metadata_file
 from plugins.lakes.table import COLUMNS_PROPERTY, DataFile, Snapshot, TableCommit, list_required_parts
 
 MAX_SNAPSHOTS = 1000
@@ -36,20 +38,23 @@ _SCHEMA_IDS = 1 << 12
 class _Handle(NamedTuple):
     version: Version
     tasks: dict[str, FileScanTask]
+    reader: rows.RowReader
 
 
 class TableVersions:
     """Create it on the event loop, and call its methods in threads."""
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
-        path = context.options.path
+        path, metadata_file = split_metadata_file(context.options.path)
         options = context.options.catalog
         self._location = normalize_location(path if is_url(path) else str(context.roots.resolve(path)))
         self._files = TableFiles(store, self._location)
         self._marker = writer and f"collect.marker.{writer}"
         self._manifests = Manifests(self._files)
         self._name = (options and options.table) or f"default.{self._location.rpartition('/')[2].replace('.', '_')}"
-        self._catalog: Catalog = FolderCatalog(self._files, writes=bool(writer))
+        self._catalog: Catalog = FolderCatalog(self._files)
+        if not writer:
+            self._catalog = FolderReader(self._files, metadata_file, context.warn)
         if options is not None:
             self._catalog = (RestCatalog if options.is_rest else SqlCatalog)(self._files, context, options, self._name)
 
@@ -77,11 +82,12 @@ class TableVersions:
             own_columns=metadata.properties.get(COLUMNS_PROPERTY, ""),
             obstacle=self._find_obstacle(metadata, tasks),
             required_parts=[*list_required_parts(metadata.schema().model_dump(mode="json"))],
-            handle=_Handle(version._replace(metadata=metadata), tasks),
+            handle=_Handle(version._replace(metadata=metadata), tasks, rows.RowReader(self._files, metadata)),
         )
 
     def read_rows(self, snapshot: Snapshot, file: DataFile, columns: Sequence[str] | None) -> Iterator[pa.Table]:
-        return rows.read_rows(self._files, snapshot.handle.version.metadata, snapshot.handle.tasks[file.name], columns)
+        handle: _Handle = snapshot.handle
+        return handle.reader.read_rows(handle.tasks[file.name], columns)
 
     def _load_version(self) -> Version | None:
         """Load the table, and check that the catalog and the folder belong together."""
@@ -116,6 +122,8 @@ class TableVersions:
                 return f"it is partitioned by {entry}"
         if re.search(r"\bfixed\[\d+]", str(metadata.schema().as_struct())):
             return "it has a column of the type fixed"
+        if any(file.equality_ids for task in tasks.values() for file in task.delete_files):
+            return "it has equality deletes"
         has_other_spec = any(task.file.spec_id != metadata.default_spec_id for task in tasks.values())
         return "some of its files have an earlier partitioning" if has_other_spec else ""
 

@@ -76,6 +76,10 @@ class LakeSource(Source[OptionsT]):
         """Return the options for one of the tables that `{stream}` stands for."""
         return replace(self.options, path=path)
 
+    def name_only_table(self) -> str:
+        """Return the name of the table, if `path` has no `{stream}`."""
+        return self.options.path.rstrip("/").rpartition("/")[2]
+
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
         try:
@@ -129,7 +133,7 @@ class LakeSource(Source[OptionsT]):
         return sorted(paths)
 
     async def discover(self) -> list[Stream]:
-        single = self.options.stream or self.options.path.rstrip("/").rpartition("/")[2]
+        single = self.options.stream or self.name_only_table()
         names = await self.list_streams() if self.has_streams(self.options) else [single]
         return [await self.describe_stream(name) for name in names]
 
@@ -158,8 +162,6 @@ class LakeSource(Source[OptionsT]):
         files = sorted(snapshot.files, key=lambda file: file.name)
         schema = table.restore_schema(snapshot)
         exact = arrow.to_arrow_schema(schema)
-        if position is None and not snapshot.rows:
-            yield Batch(stream, [], None, None, schema=schema)
         for index in range(first, context.shard.end[1]):
             tables = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(snapshot.schema))
             done = 0
@@ -174,3 +176,5 @@ class LakeSource(Source[OptionsT]):
                     yield Batch(stream, records, position, end, bytes=part.nbytes, schema=schema)
                     position = end
                 done += len(rows)
+        if position is None:  # delete files may have removed all rows
+            yield Batch(stream, [], None, None, schema=schema)

@@ -22,6 +22,7 @@ from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.blocks import TABLE_BLOCK_BYTES, BlockReader, cut_lines
 from plugins.files.reading.casts import build_declared_cast, declare_fields, get_domain
+from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -177,7 +178,10 @@ class CsvReader(BlockReader):
             source = drop_last_lines(source, self.options.skip_footer, self.line_end)
         first = next(source, b"")
         bom_length = len(BOM) if first.startswith(BOM) else 0
-        head_text = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n").decode(self._encoding, "replace")
+        head = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n")
+        head_text = head.decode(self._encoding, "replace")
+        self._head_lines = head.rpartition(b"\n")[0]
+        self._encoding_problem = ""
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
         self._dialect = csv_dialect.sniff_dialect(lines, self.options)
         self._first_lines = lines[self._dialect.skip :][:2]
@@ -217,7 +221,7 @@ class CsvReader(BlockReader):
             return header, list(options.columns)
         columns = [name or f"column_{index}" for index, name in enumerate(header, 1)]
         if any(map(_UNDECODED.search, columns)):
-            problem = f"{self._name}: the header is not {self._encoding} text; set the option encoding"
+            problem = f"{self._name}: the header is {self._explain_undecodable(header)}"
             raise Permanent(problem, code="encoding")
         return header, number_repeated_names(columns)
 
@@ -401,9 +405,15 @@ class CsvReader(BlockReader):
             return True
         if self._reports_rejects:
             raw = dict(zip(self.columns, map(_replace_undecoded_bytes, row), strict=False))
-            reason = f"not {self._encoding} text; if the file comes from Windows, set encoding"
-            self._add_rejected_row(raw, reason, "encoding", chunk)
+            self._add_rejected_row(raw, self._explain_undecodable(row), "encoding", chunk)
         return False
+
+    def _explain_undecodable(self, row: list[str]) -> str:
+        """Guess the encoding once, from the start of the file and the first faulty row."""
+        if not self._encoding_problem:
+            faulty = ",".join(row).encode(self._encoding, "surrogateescape")
+            self._encoding_problem = explain_undecodable(self._encoding, self._head_lines + b"\n" + faulty)
+        return self._encoding_problem
 
     def _cast_rows(self, rows: list[list[Any]], chunk: ReadResult) -> list[list[Any]]:
         """Cast the rows to the types that the task asks for. A row with a value that does not fit is rejected."""

@@ -25,7 +25,9 @@ def drop_unused_nanoseconds(batch: Batch, stored: Schema) -> Batch:
     for name, field in fields.items():
         if field.type.kind in ("datetime", "timestamp") and field.type.unit == "ns" and not field.inferred:
             coarse = replace(field.type, unit="us")
-            if stored.index_fields().get(name, Field(name, coarse)).type.unit != "ns" and _is_exact_in(batch, name, coarse):
+            if stored.index_fields().get(name, Field(name, coarse)).type.unit != "ns" and _is_exact_in(
+                batch, name, coarse
+            ):
                 fields[name] = replace(field, type=coarse)
     return replace(batch, schema=replace(batch.schema, fields=tuple(fields.values())))
 

@@ -9,6 +9,7 @@ from typing import Annotated
 from collect_node.plugin import Permanent, Record
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
+from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.source import BATCH_RECORDS, FileOptions, FileSource, ReadResult
 from plugins.files.stores.charset import is_text_encoding
 
@@ -71,7 +72,7 @@ class TextReader(LineReader):
         try:
             return line.decode(self.encoding)
         except UnicodeDecodeError:
-            self.reject_line(line, f"not {self.encoding} text; set the option encoding", chunk)
+            self.reject_line(line, explain_undecodable(self.encoding, line), chunk)
             return None
 
 

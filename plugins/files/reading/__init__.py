@@ -4,6 +4,7 @@ source         the base class: plans the shards of a run, and reads each one fro
 shards         describes in a plan which parts of which files a shard reads
 seen_files     remembers what earlier runs have read, so that an incremental run reads only new data
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
+encodings      guesses the encoding of a text that does not decode
 blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
 small_batches  joins the batches of small files
 inference      infers the types of CSV columns

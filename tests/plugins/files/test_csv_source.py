@@ -104,6 +104,36 @@ async def test_a_header_in_another_encoding_is_refused(tmp_path: Path) -> None:
         await read_csv(tmp_path, "a,gr\u00f6\u00dfe\n1,2\n".encode("cp1252"))
 
 
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp1252", "Müller"),
+        ("cp1252", "12 €"),
+        ("cp1252", "São Paulo, Besançon, Köln, Málaga, Tromsø"),
+        ("cp1250", "Łódź, Wrocław, Gdańsk"),
+        ("cp1250", "Plzeň, České Budějovice, Třebíč"),
+        ("cp1254", "Eskişehir, Muğla, Aydın"),  # noqa: RUF001 -- Turkish
+        ("cp1251", "Москва, Новосибирск"),
+        ("cp1253", "Αθήνα, Θεσσαλονίκη"),
+        ("cp1255", "ירושלים, תל אביב"),
+        ("cp932", "東京都, さいたま市"),
+        ("gb18030", "北京市, 浙江省, 重庆"),
+        ("big5", "臺北市, 高雄市"),
+        ("cp949", "서울특별시, 부산"),
+    ],
+)
+async def test_the_error_suggests_the_encoding(tmp_path: Path, encoding: str, text: str) -> None:
+    with pytest.raises(Permanent, match=f'probably to "{encoding}"'):
+        await read_csv(tmp_path, f'a,"{text}"\n1,2\n'.encode(encoding))
+    _, [rejected] = await read_csv(tmp_path, f'a,b\n1,"{text}"\n'.encode(encoding))
+    assert rejected.reason.endswith(f'not utf-8 text; set the option encoding, probably to "{encoding}"')
+
+
+async def test_no_encoding_is_suggested_for_one_damaged_row(tmp_path: Path) -> None:
+    _, [rejected] = await read_csv(tmp_path, "a,b\n1,Köln\n2,Zürich\n".encode() + b"3,M\xfcnchen\n")
+    assert rejected.reason.endswith("although other lines are; repair the file")
+
+
 @pytest.mark.parametrize("shards", [1, 3])
 async def test_a_quote_that_is_never_closed_costs_one_line(tmp_path: Path, shards: int) -> None:
     records, rejected = await read_csv(tmp_path, b'a,b\n1,x\n2,"y\n3,z\n4,w\n', shards=shards)

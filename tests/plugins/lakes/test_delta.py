@@ -137,7 +137,7 @@ def write_table_by_hand(
         pq.write_table(rows, folder / name)
         action = {"path": quote(name), "size": (folder / name).stat().st_size, "stats": f'{{"numRecords":{len(rows)}}}'}
         actions.append({"add": {**action, "modificationTime": 1, "dataChange": True, **keys}})
-    (folder / "_delta_log").mkdir()
+    (folder / "_delta_log").mkdir(parents=True)
     (folder / f"_delta_log/{0:020d}.json").write_text("".join(json.dumps(action) + "\n" for action in actions))
 
 
@@ -151,7 +151,7 @@ def write_deletion_vector(folder: Path, row: int) -> dict[str, Any]:
     return {**vector, "sizeInBytes": len(bitmap), "cardinality": 1}
 
 
-def map_column(name: str, number: int, kind: str = "long") -> dict[str, Any]:
+def map_column(name: str, number: int, kind: Any = "long") -> dict[str, Any]:
     mapping = {"delta.columnMapping.id": number, "delta.columnMapping.physicalName": f"col-{number}"}
     return {"name": name, "type": kind, "metadata": mapping}
 
@@ -199,6 +199,53 @@ async def test_columns_that_are_mapped_by_id_are_found_under_any_name(lake: Lake
     pq.write_table(pa.table({"col-1": [1], "col-2": [10]}), lake.root / "t/renamed.parquet")
     error = await check_failure(DeltaSource, DeltaSourceOptions(path="t"), roots=FolderRoots(lake.root))
     assert "renamed.parquet has no field ids" in str(error)
+
+
+@pytest.mark.parametrize("mode", ["name", "id"])
+async def test_the_fields_of_structs_are_mapped_at_any_depth(lake: Lake, mode: str) -> None:
+    """The stored fields are in another order, one was dropped, and one was added later."""
+
+    def store_field(number: int, kind: pa.DataType) -> pa.Field:
+        return pa.field(f"col-{number}", kind, metadata={"PARQUET:field_id": str(number)})
+
+    def build_struct(first: int) -> tuple[dict[str, Any], pa.DataType, dict[str, int]]:
+        fields = [{"nullable": True, **map_column(name, first + index)} for index, name in enumerate("abc")]
+        stored = pa.struct([store_field(number, pa.int64()) for number in (first + 1, first + 3, first)])
+        return {"type": "struct", "fields": fields}, stored, {f"col-{first + index}": index for index in (0, 1, 3)}
+
+    (plain, item, value), (plain_type, item_type, value_type), stored = zip(
+        *map(build_struct, (10, 20, 30)), strict=True
+    )
+    array = {"type": "array", "elementType": item, "containsNull": True}
+    mapping = {"type": "map", "keyType": "string", "valueType": value, "valueContainsNull": True}
+    kinds = [pa.int64(), plain_type, pa.list_(item_type), pa.map_(pa.string(), value_type)]
+    rows = pa.table(
+        [[1, 2], [stored[0], None], [[None, stored[1]], None], [[("k", stored[2])], None]],
+        pa.schema(map(store_field, range(1, 5), kinds)),
+    )
+    fields = map(map_column, ["id", "s", "l", "m", "p"], range(1, 6), ["long", plain, array, mapping, "string"])
+    write_table_by_hand(lake.root / "t", {"a.parquet": (rows, {"partitionValues": {"col-5": "x"}})}, [*fields], mode)
+    seen = {"a": 0, "b": 1, "c": None}
+    assert await read_table(lake) == [
+        {"id": 1, "s": seen, "l": [None, seen], "m": [["k", seen]], "p": "x"},
+        {"id": 2, "s": None, "l": None, "m": None, "p": "x"},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("feature", "kind", "named"),
+    [
+        ("timeTravel9", "long", "timeTravel9"),
+        ("variantShredding", "long", "variantShredding"),
+        ("variantType", "variant", "column v of the type variant"),
+    ],
+)
+async def test_an_unknown_feature_is_refused_by_name(lake: Lake, feature: str, kind: str, named: str) -> None:
+    write_table_by_hand(lake.root / "t", {}, [{"name": "v", "type": kind}, {"name": "p", "type": "string"}])
+    log = lake.root / f"t/_delta_log/{0:020d}.json"
+    log.write_text(log.read_text().replace('"deletionVectors"', json.dumps([*{"variantType", feature}])[1:-1]))
+    error = await check_failure(DeltaSource, DeltaSourceOptions(path="t"), roots=FolderRoots(lake.root))
+    assert named in str(error)
 
 
 @pytest.mark.parametrize(("mode", "stored"), [("none", ["ID", "p"]), ("name", ["COL-1", "col-2"])])
