@@ -142,6 +142,7 @@ class LocalNode(abc.ABC):
             workers=self.config.resources.workers,
             worker_memory=self.config.resources.worker_memory,
             programs=list_programs(self.config).rules,
+            credentials=self.config.credentials,
             ask=self.driver.rpc.call_local,
             worker_registry=self.worker_registry,
         )

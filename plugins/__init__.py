@@ -4,6 +4,7 @@
     caller/      the source and the sink for the data of a Python program, only in `collect copy`
     changes/     change data capture: what the sources for the logs of all databases share
     clickhouse/  a source and a sink for ClickHouse
+    credentials/ AWS roles and secrets from commands, which are renewed when they expire
     diff/        compares the rows of a source with their copy in a sink, and repairs them
     encoding/    encodes batches for a sink in another process
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs

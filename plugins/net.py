@@ -34,13 +34,16 @@ PROBE_TIMEOUT = 5.0
 """Seconds to wait for one address of a host, before the next is tried."""
 KEEPALIVE = {"TCP_KEEPIDLE": 20, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 """Probe after 20 idle seconds, then every 5 seconds, 4 times: a dead peer is noticed after 40 seconds."""
+METADATA_ADDRESS = "a cloud metadata address"
 _BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
     (ipaddress.ip_network(network), reason)
     for network, reason in (
         # IANA special-purpose registries (RFC 6890), and the addresses where clouds serve credentials.
-        ("169.254.169.254/32", "a cloud metadata address"),
-        ("168.63.129.16/32", "a cloud metadata address"),
-        ("100.100.100.200/32", "a cloud metadata address"),
+        ("169.254.169.254/32", METADATA_ADDRESS),
+        ("169.254.170.2/32", METADATA_ADDRESS),
+        ("169.254.170.23/32", METADATA_ADDRESS),
+        ("168.63.129.16/32", METADATA_ADDRESS),
+        ("100.100.100.200/32", METADATA_ADDRESS),
         ("0.0.0.0/8", "unspecified"),
         ("10.0.0.0/8", "private"),
         ("100.64.0.0/10", "shared address space (carrier-grade NAT)"),
@@ -56,7 +59,8 @@ _BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
         ("203.0.113.0/24", "for documentation"),
         ("224.0.0.0/4", "multicast"),
         ("240.0.0.0/4", "reserved"),
-        ("fd00:ec2::254/128", "a cloud metadata address"),
+        ("fd00:ec2::254/128", METADATA_ADDRESS),
+        ("fd00:ec2::23/128", METADATA_ADDRESS),
         ("::/128", "unspecified"),
         ("::1/128", "loopback"),
         ("::ffff:0:0/96", "an IPv4 address in IPv6 form (mapped)"),
@@ -221,6 +225,13 @@ class NetworkRules:
         for address in addresses:
             self.check_address(host, address)
         return addresses
+
+
+def is_metadata_address(address: str) -> bool:
+    """Check whether a cloud serves the credentials of a host at this IP address."""
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    ip = (ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None) or ip
+    return any(ip in network for network, reason in _BLOCKED_NETWORKS if reason == METADATA_ADDRESS)
 
 
 def is_command(network: context.Network | None) -> bool:

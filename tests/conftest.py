@@ -21,6 +21,7 @@ from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.distribution import distribute_tests
 from tests.event_loops import patch_event_loops
+from tests.ports import NO_METADATA_SERVICE
 from tests.repetitions import IS_CAMPAIGN, is_campaign_case
 
 pytest_plugins = ["tests.servers"]
@@ -37,6 +38,9 @@ patch_event_loops()
 STATE_DIR = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE_DIR.name
 """Nodes and clients of the tests meet here, apart from those of the user."""
+for variable in [name for name in os.environ if name.startswith("AWS_")]:
+    del os.environ[variable]
+os.environ.update(NO_METADATA_SERVICE)
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
 SCENARIOS = (
     "tests/scenarios/",

@@ -10,6 +10,12 @@ import socket
 
 GROUP_SIZE = 8
 FIRST, END = 20_000, 32_000
+NO_METADATA_SERVICE = {
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT": "http://127.0.0.1:9",
+    "AWS_METADATA_ENDPOINT": "http://127.0.0.1:9",  # for obstore, which has no switch
+}
+"""In the environment of every test, so that no library asks the metadata service of the host for its identity."""
 
 _guards: list[socket.socket] = []
 

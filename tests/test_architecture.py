@@ -46,7 +46,7 @@ LAYERS = {
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
         "apprise", "playwright",
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
-        "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka",
+        "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore",
     ),
     "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (

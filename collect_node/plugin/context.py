@@ -4,11 +4,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mappin
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
 from collect_node.plugin.tree import Tree
+
+ValueT_co = TypeVar("ValueT_co", covariant=True)
 
 SecretHosts = Mapping[str, Sequence[str] | None]
 """The value of a secret -> the hosts that it is bound to. None: it may go to any host."""
@@ -176,6 +178,34 @@ class Program(msgspec.Struct, frozen=True):
     allows_components: bool = False
 
 
+class AwsKeys(msgspec.Struct, frozen=True):
+    """The keys that sign requests to AWS. If `access_key` is empty, requests are anonymous."""
+
+    access_key: str
+    secret_key: str
+    session_token: str = ""
+
+    def __repr__(self) -> str:
+        return "AwsKeys(...)"
+
+
+class RenewedSecret(Protocol[ValueT_co]):
+    """A credential that expires. Ask for it at each use: it is kept until it is due, and then fetched again."""
+
+    @property
+    def due_at(self) -> float:
+        """When the present value is due, in seconds since the epoch."""
+
+    def read(self) -> ValueT_co:
+        """Return the value. It may block, so call it in a thread. Raises CollectError."""
+
+    async def fetch(self) -> ValueT_co:
+        """Return the value, without blocking the event loop. Raises CollectError."""
+
+    def discard(self) -> None:
+        """Make the value due, because a server has refused it."""
+
+
 async def _keep_secret(_path: Sequence[str | int], _value: str) -> bool:
     return False
 
@@ -222,6 +252,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         connection_url: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
         read_only: For a source at a site: the options come from the main mesh, which must not change anything here.
         has_sibling_streams: For a sink: it stores one of several tables, each of which the source reads on its own.
+        password: Set if the password of the connection comes from a command. `options` has its value at the start of
+            the job. A plugin that connects again later should fetch it from here.
+        aws_keys: The AWS identity to use if `options` has no keys. Never look for one in the environment.
+        aws_catalogs: The URLs of the only catalogs that may get requests signed with any AWS keys. None: no limit.
 
     """
 
@@ -261,3 +295,6 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     read_only: bool = False
     has_sibling_streams: bool = False
     connection_url: str = ""
+    password: RenewedSecret[str] | None = None
+    aws_keys: RenewedSecret[AwsKeys] | None = None
+    aws_catalogs: Sequence[str] | None = None

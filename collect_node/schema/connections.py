@@ -50,6 +50,8 @@ class ConnectionSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     - `nodes`: the names of the only nodes that store the connection. By default all nodes do, including later ones.
       A connection that is replaced keeps its limit, unless this is `["*"]`.
     - `allow_sql`: whether tasks may run SQL steps on this connection.
+    - `credentials`: in place of a password, the NAME of a section `[credentials.NAME]` in the `node.toml` of the nodes,
+      which has an AWS role or a command. Only an admin of the whole mesh may set it.
     """
 
     url: str
@@ -59,6 +61,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ssh: SshTunnel | None = None
     nodes: tuple[str, ...] = ()
     allow_sql: bool = False
+    credentials: Annotated[str, Meta(pattern=f"^{NAME_PATTERN}$")] | None = None
 
     def __repr__(self) -> str:
         return "ConnectionSpec(...)"
@@ -88,6 +91,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `options`: the names of the further plugin options that it sets.
     - `ssh`: the SSH server as `user@host:port`, or null.
     - `tls`: the TLS files that it has, out of `ca`, `cert` and `key`.
+    - `credentials`: the section of `node.toml` that has its role or its command, or null.
     - `granted`: an admin of the whole mesh has added it, so its host and port are allowed even if they are private.
     - `limited_to`: the only nodes that may store it, or an empty list. `nodes` names the live nodes that have it.
     - `place`: a hash of its servers and its database. `fingerprint` is the same, unless the database has only moved.
@@ -104,6 +108,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     ssh: str | None = None
     tls: tuple[str, ...] = ()
     allow_sql: bool = False
+    credentials: str | None = None
     granted: bool = False
     limited_to: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()

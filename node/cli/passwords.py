@@ -47,6 +47,8 @@ _TLS_PARAMETERS = {
     "key": ("sslkey", "ssl-key", "ssl_key", "ssl_keyfile", "keyfile"),
 }
 """Field of `TlsFiles` -> the parameters with which the systems' own clients name that file."""
+_AWS_ROLE_SETTINGS = frozenset({"role_arn", "sso_session", "sso_start_url", "credential_process"})
+"""With one of these in a profile, botocore chooses the keys."""
 
 
 class _Url(msgspec.Struct, kw_only=True):
@@ -88,7 +90,10 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
     match = _URL.fullmatch(spec.url)
     scheme = match["scheme"].lower() if match else ""
     if scheme == "s3":
-        return replace(spec, options={**spec.options, "s3": _find_s3_options(spec.options.get("s3", {}))})
+        options = _find_s3_options(spec.options.get("s3", {}), needs_keys=not spec.credentials)
+        return replace(spec, options={**spec.options, "s3": options})
+    if spec.credentials:
+        return spec
     if match is not None and STORE_OPTIONS.get(scheme) == "azure":
         has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
         azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)
@@ -360,8 +365,11 @@ def _complete_http(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec
     return replace(spec, url=url, password=None, options={**spec.options, "headers": headers})
 
 
-def _find_s3_options(given: dict[str, Any]) -> dict[str, Any]:
-    """Read the variables and the files of the AWS CLI. A key is never put together from different places."""
+def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, Any]:
+    """Read the variables and the files of the AWS CLI. A key is never put together from different places.
+
+    Only fixed keys are returned. Without them, botocore finds the caller's identity when the bucket is opened.
+    """
     get = os.environ.get
     name = get("AWS_PROFILE") or "default"
     config = _read_ini_file(get("AWS_CONFIG_FILE") or "~/.aws/config")
@@ -376,12 +384,13 @@ def _find_s3_options(given: dict[str, Any]) -> dict[str, Any]:
         "endpoint": get("AWS_ENDPOINT_URL_S3") or get("AWS_ENDPOINT_URL") or profile.get("endpoint_url"),
         "region": get("AWS_REGION") or get("AWS_DEFAULT_REGION") or profile.get("region"),
     }
-    if not given.keys() & keys.keys():
-        has_variables = bool(get("AWS_ACCESS_KEY_ID"))
-        options |= {option: get(key.upper()) if has_variables else profile.get(key) for option, key in keys.items()}
-        if get("AWS_PROFILE") and not options["access_key"]:
-            remedy = 'check its name, or run: eval "$(aws configure export-credentials --format env)"'
-            raise UsageError(f"the AWS profile {name!r} has no aws_access_key_id; {remedy}")
+    if needs_keys and not given.keys() & keys.keys():
+        if get("AWS_ACCESS_KEY_ID"):
+            options |= {option: get(key.upper()) for option, key in keys.items()}
+        elif get("AWS_PROFILE") and not profile:
+            raise UsageError(f"the AWS profile {name!r} is not in ~/.aws/config or ~/.aws/credentials; check its name")
+        elif not (get("AWS_WEB_IDENTITY_TOKEN_FILE") or profile.keys() & _AWS_ROLE_SETTINGS):
+            options |= {option: profile.get(key) for option, key in keys.items()}
     return {option: value for option, value in options.items() if value} | given
 
 

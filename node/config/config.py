@@ -19,6 +19,7 @@ from collect_node.plugin.hosts import is_loopback
 from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
+from node.config.credentials import CredentialsConfig, find_credential_conflicts
 from node.config.keys import Flag, format_section, list_keys
 from node.config.sources import (
     ConfigError,
@@ -503,6 +504,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     roots: dict[str, RootConfig]
     network: NetworkConfig
     stores: dict[str, StoreConfig] = {}
+    credentials: dict[str, CredentialsConfig] = {}
     exec: ExecConfig
     upstream: UpstreamConfig
     log: LogConfig
@@ -511,7 +513,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 PLAIN_SECTIONS: dict[str, type[msgspec.Struct]] = {
     field.name: field.type for field in msgspec.structs.fields(Config) if isinstance(field.type, type)
 }
-SECTIONS = PLAIN_SECTIONS | {"roots.*": RootConfig} | {f"stores.{name}": kind for name, kind in STORES.items()}
+SECTIONS = {
+    **PLAIN_SECTIONS,
+    "roots.*": RootConfig,
+    "credentials.*": CredentialsConfig,
+    **{f"stores.{name}": kind for name, kind in STORES.items()},
+}
 KEYS = {f"{section}.{name}": key for section, kind in SECTIONS.items() for name, key in list_keys(kind).items()}
 
 
@@ -587,6 +594,7 @@ def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, Raw
     for key in values:
         if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries:
             yield key, f"needs {url} as well"
+    yield from find_credential_conflicts(values, entries)
 
 
 def _is_same_host(first: Address, second: Address) -> bool:
@@ -613,11 +621,11 @@ def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> 
     for key, value in values.items():
         section, _, name = key.rpartition(".")
         tables.setdefault(section, {})[name] = value
-    sections: dict[str, Any] = {"roots": {}, "stores": {}}
+    sections: dict[str, Any] = {"roots": {}, "stores": {}, "credentials": {}}
     for section, table in tables.items():
         group, _, name = section.partition(".")
         if name:
-            sections[group][name] = SECTIONS.get(section, RootConfig)(**table)
+            sections[group][name] = SECTIONS[section if section in SECTIONS else f"{group}.*"](**table)
         else:
             sections[group] = SECTIONS[section](**table)
     if "default" not in sections["roots"] and cwd != Path("/") and not is_home_folder(cwd):

@@ -96,7 +96,7 @@ def gather_settings(
 def _to_wildcard_key(key: str) -> str:
     """Turn `roots.NAME.path` into `roots.*.path`. A key with an invalid root name stays, and is then unknown."""
     parts = key.split(".")
-    if len(parts) == 3 and parts[0] == "roots" and ROOT_NAME.fullmatch(parts[1]):
+    if len(parts) == 3 and parts[0] in ("roots", "credentials") and ROOT_NAME.fullmatch(parts[1]):
         parts[1] = "*"
     return ".".join(parts)
 
@@ -107,6 +107,8 @@ def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
         return "is not a root name: use 1 to 32 lower-case letters, digits, _ or -"
     if parts[0] == "roots" and len(parts) == 2:
         return "is unknown; a root has a name and a path: roots.NAME.path"
+    if parts[0] == "credentials" and (len(parts) == 2 or (len(parts) == 3 and not ROOT_NAME.fullmatch(parts[1]))):
+        return "is unknown; write credentials.NAME.KEY, with a NAME of 1 to 32 lower-case letters, digits, _ or -"
     sections = sorted({name.split(".")[0] for name in known})
     if key in sections:
         return f"is a section, not a value; its keys are {key}.NAME"
@@ -159,7 +161,7 @@ def _flatten_table(table: Mapping[str, Any], sections: Container[str]) -> list[t
             values.append((section, content))
             continue
         for key, value in content.items():
-            if section in ("roots", "stores") and isinstance(value, dict) and value:
+            if section in ("roots", "stores", "credentials") and isinstance(value, dict) and value:
                 values += [(f"{section}.{key}.{name}", inner) for name, inner in value.items()]
             else:
                 values.append((f"{section}.{key}", value))

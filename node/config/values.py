@@ -250,10 +250,23 @@ def parse_programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
         raw = {name: command.split() for name, _, command in (part.partition("=") for part in parse_texts(raw, base))}
     if not isinstance(raw, dict) or not all(PROGRAM.fullmatch(name) and _is_valid_command(raw[name]) for name in raw):
         raise ValueError('a table of names with their commands, such as { orders = ["python3", "./orders.py"] }')
-    return {
-        name: tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
-        for name, words in raw.items()
-    }
+    return {name: parse_command(words, base) for name, words in raw.items()}
+
+
+def parse_command(raw: Any, base: Path) -> tuple[str, ...]:
+    """Parse the words of a command. A word that begins with ./ or ../ is a path from `base`."""
+    words = raw.split() if isinstance(raw, str) else raw
+    if not _is_valid_command(words):
+        raise ValueError('a list of words, such as ["python3", "./token.py"]')
+    return tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
+
+
+def parse_connection_names(raw: Any, base: Path) -> tuple[str, ...]:
+    """Parse names of connections, and return each as NAME@TENANT."""
+    names = parse_texts(raw, base)
+    if not all(re.fullmatch(r"[A-Za-z0-9_-]+(@[a-z0-9-]+)?", name) for name in names):
+        raise ValueError('a list of connections, each as NAME or NAME@TENANT, such as ["lake", "lake@sales"]')
+    return tuple(name if "@" in name else f"{name}@default" for name in names)
 
 
 def parse_functions(raw: Any, base: Path) -> dict[str, str]:

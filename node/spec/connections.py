@@ -106,12 +106,39 @@ def build_connection(
         ssh=f"{spec.ssh.user}@{spec.ssh.host}:{spec.ssh.port}" if spec.ssh else None,
         tls=tuple(file for file, text in asdict(spec.tls).items() if text) if spec.tls else (),
         allow_sql=spec.allow_sql,
+        credentials=spec.credentials,
         granted=granted,
         limited_to=spec.nodes,
     )
-    _check_options(Connection(info, spec), registry)
+    connection = Connection(info, spec)
+    if spec.credentials:
+        _check_granted_credentials(connection)
+        connection = connection if scheme == "s3" else fill_password(connection, "value")
+    _check_options(connection, registry)
     place = _hash_place(spec)
     return Connection(replace(info, fingerprint=place, place=place), spec)
+
+
+def _check_granted_credentials(connection: Connection) -> None:
+    """Check a connection that takes a role or a command from node.toml."""
+    spec = connection.spec
+    if not connection.info.granted:
+        remedy = "ask one of them to add the connection with --tenant"
+        raise InvalidOption("credentials", "can be set only by an admin of the whole mesh", remedy=remedy)
+    if addresses.get_scheme(spec.url) in addresses.DATABASE_FILES:
+        raise InvalidOption("credentials", "have no effect on a database that is a file", remedy="remove them")
+    store = spec.options.get(get_store_option(spec.url), {})
+    headers = map(str.lower, spec.options.get("headers", {}))
+    if spec.password or any(map(_CREDENTIAL.fullmatch, store)) or "authorization" in headers or "auth" in spec.options:
+        raise InvalidOption("credentials", "cannot be used with a password, a key or auth", remedy="give only one")
+
+
+def fill_password(connection: Connection, password: str) -> Connection:
+    """Return the connection with the password that its command has printed. Raises InvalidOption."""
+    spec = replace(connection.spec, password=password)
+    if spec.url.startswith(BASE_SCHEMES):
+        spec = _split_credentials(spec, addresses.get_scheme(spec.url))
+    return Connection(connection.info, spec)
 
 
 def _choose_kind(url: str) -> str:

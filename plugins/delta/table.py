@@ -7,10 +7,11 @@ the version of an application transaction, which checkpoints keep.
 
 import contextlib
 import datetime as dt
+import functools
 import math
 import re
 import uuid
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, unquote, urlsplit
 
@@ -20,7 +21,7 @@ from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Sche
 from collect_node.plugin.exact_json import to_text
 from plugins.delta.confinement import LOG_FOLDER, LogGuard
 from plugins.files.stores.address import is_url, resolve_access
-from plugins.files.stores.bucket import S3, build_storage_options, check_network
+from plugins.files.stores.bucket import S3, build_storage_options, check_network, find_role
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.table import (
     COLUMNS_PROPERTY,
@@ -103,6 +104,8 @@ class _Log(msgspec.Struct):
     paths: dict[str, str]
     masked: set[str]
     """The files that have a deletion vector."""
+    storage: dict[str, str] | None
+    """The options with which `table` was opened."""
     masks: "dict[str, pa.Array] | None" = None
 
 
@@ -111,7 +114,7 @@ class DeltaLakeTable(LakeTable[Any]):
     partitions_empty_text = False
     uri: str
     guard: LogGuard
-    storage: dict[str, str] | None = None
+    build_storage: Callable[[], dict[str, str]] | None = None
 
     @classmethod
     async def open(cls, context: PluginContext, writer: str = "") -> Self:
@@ -121,7 +124,9 @@ class DeltaLakeTable(LakeTable[Any]):
             access = resolve_access(context.options)
             authority, _, folder = path.partition("://")[2].partition("/")
             table.uri = f"{'s3' if isinstance(access, S3) else 'az'}://{authority.partition('@')[0]}/{quote(folder)}"
-            table.storage = build_storage_options(access, await check_network(context, access))
+            gateway = await check_network(context, access)
+            role = await find_role(context, access)
+            table.build_storage = functools.partial(build_storage_options, access, gateway, role)
         else:
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
             table.uri = context.roots.resolve(path).as_uri()
@@ -130,6 +135,20 @@ class DeltaLakeTable(LakeTable[Any]):
             raise Permanent(f"{path}: {reason}; choose another name", code="path")
         table.guard = LogGuard(table.store, path, table.uri)
         return table
+
+    @property
+    def storage(self) -> dict[str, str] | None:
+        """The options for the package, with the keys that are valid now. It cannot renew them."""
+        return self.build_storage() if self.build_storage else None
+
+    def _reopen_log(self, log: _Log) -> "DeltaTable":
+        """Return the table of a log for further requests. It is opened again if its keys have been renewed."""
+        from deltalake import DeltaTable
+
+        if (storage := self.storage) == log.storage:
+            return log.table
+        self._check_log(self.store.list_files(LOG_FOLDER), log.table.version())
+        return DeltaTable(self.uri, log.table.version(), storage)
 
     def _check_log(self, names: list[str], version: int | None = None) -> None:
         """Call it before the package reads the log. `names`: the files of the log."""
@@ -158,7 +177,8 @@ class DeltaLakeTable(LakeTable[Any]):
             return None
         with self._translate_errors():
             self._check_log(log_files, version)
-            table = DeltaTable(self.uri, version, self.storage)
+            storage = self.storage
+            table = DeltaTable(self.uri, version, storage)
             fields = {field["name"]: field for field in msgspec.json.decode(table.schema().to_json())["fields"]}
             self._require_readable(table, fields)
             columns = table.metadata().partition_columns
@@ -167,7 +187,7 @@ class DeltaLakeTable(LakeTable[Any]):
             schema = Schema(tuple(Field(field["name"], _parse_type(field["type"]), field["nullable"]) for field in own))
             actions = pa.table(table.get_add_actions())
             marker = table.transaction_version(self.writer) if self.writer else None
-        log = _Log(table, fields, {}, set())
+        log = _Log(table, fields, {}, set(), storage)
         return Snapshot(
             version=table.version(),
             schema=schema,
@@ -278,7 +298,7 @@ class DeltaLakeTable(LakeTable[Any]):
 
         if log.masks is None:
             with self._translate_errors():
-                vectors = pa.table(log.table.deletion_vectors())
+                vectors = pa.table(self._reopen_log(log).deletion_vectors())
             pairs = zip(vectors["filepath"].to_pylist(), vectors["selection_vector"], strict=True)
             log.masks = {self._locate_file(path): vector.values for path, vector in pairs}
         return log.masks[name]
@@ -313,8 +333,9 @@ class DeltaLakeTable(LakeTable[Any]):
         if log and version % CHECKPOINT_INTERVAL == 0:
             with contextlib.suppress(Permanent, Retryable), self._translate_errors():  # it only makes loads faster
                 self._check_log(self.store.list_files(LOG_FOLDER))
-                log.table.update_incremental()
-                log.table.create_checkpoint()
+                table = self._reopen_log(log)
+                table.update_incremental()
+                table.create_checkpoint()
         return True
 
     def _is_latest(self, base: Snapshot | None) -> bool:

@@ -6,6 +6,8 @@
     versions   loads a snapshot, commits a change, and expires snapshots
     catalogs   where the current metadata of a table is recorded: in its folder, in a database, or by a REST server
     folders    finds the metadata file for a source without a catalog
+    rest       sends and signs the requests to a REST catalog
+    vending    the temporary keys that a REST catalog hands out
     manifests  the lists of data files
     rows       reads a data file, without its deleted rows
     schemas    maps types and partitioning

@@ -10,21 +10,17 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, NamedTuple
-from urllib.parse import quote, unquote
 
 from msgspec.structs import replace
 from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import update
 from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil
-from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from plugins.http.answer import classify_response
-from plugins.http.client import HttpClient
-from plugins.http.fetch import HttpRequest, HttpResponse
-from plugins.http.sign_in import Credentials
+from plugins.http.fetch import HttpResponse
 from plugins.iceberg.files import TableFiles, normalize_location
 from plugins.iceberg.options import IcebergCatalog
+from plugins.iceberg.rest import RestSession
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Database
 
@@ -32,8 +28,6 @@ CATALOG_PROPERTY = "collect.catalog"
 """A table has this property if we have created it in a catalog. Its folder alone then does not tell its version."""
 KEPT_METADATA_FILES = 100
 """The default of `write.metadata.previous-versions-max`."""
-REQUEST_SECONDS = 60
-MAX_METADATA_BYTES = 256 << 20
 HINT_FILE = "metadata/version-hint.text"
 _VERSIONED = re.compile(r"v(\d+)(\.gz)?\.metadata\.json")
 _SQL_TABLES = {
@@ -236,35 +230,29 @@ class SqlCatalog(Catalog):
 
 
 class RestCatalog(Catalog):
-    """A server with the REST API of Iceberg. Requests go through the node's HTTP session, on its event loop."""
+    """A server with the REST API of Iceberg."""
 
     def __init__(self, files: TableFiles, context: PluginContext, options: IcebergCatalog, table: str) -> None:
         super().__init__(files)
-        self._client = HttpClient(context, options.auth)
-        self._loop = asyncio.get_running_loop()
-        self._url = f"{str(URL(options.url)).rstrip('/')}/v1"
-        self._warehouse = options.warehouse
-        *self._namespace, self._name = table.split(".")
-        self._namespaces = self._tables = self._table = ""
-        self.label = f"the catalog {options.url}" + (f", warehouse {self._warehouse!r}," if self._warehouse else "")
+        self._session = RestSession(context, options, table)
+        self.label = self._session.label
 
     def load(self) -> Version | None:
-        self._fetch_config()
-        response = self._send("GET", self._table, accepted=404)
+        self._session.fetch_config()
+        response = self._session.send("GET", self._session.table_url, accepted=404)
         return None if response.status == 404 else self._parse_version(response)
 
     def create(self, metadata: TableMetadata) -> Version | None:
-        self._fetch_config()
+        self._session.fetch_config()
         body = {
-            "name": self._name,
+            "name": self._session.name,
             "location": metadata.location,
             "schema": metadata.schema().model_dump(mode="json"),
             "partition-spec": metadata.spec().model_dump(mode="json"),
             "properties": metadata.properties,
         }
-        if self._send("GET", self._tables.removesuffix("/tables"), accepted=404).status == 404:
-            self._send("POST", self._namespaces, {"namespace": self._namespace, "properties": {}}, accepted=409)
-        response = self._send("POST", self._tables, body, accepted=409)
+        self._session.ensure_namespace()
+        response = self._session.send("POST", self._session.tables_url, body, accepted=409)
         return None if response.status == 409 else self._parse_version(response)
 
     def commit(self, base: Version, updates: Sequence[Any]) -> bool:
@@ -277,42 +265,11 @@ class RestCatalog(Catalog):
             {"type": "assert-default-spec-id", "default-spec-id": old.default_spec_id},
         ]
         body = {
-            "identifier": {"namespace": self._namespace, "name": self._name},
+            "identifier": {"namespace": self._session.namespace, "name": self._session.name},
             "requirements": requirements,
             "updates": [update.model_dump(mode="json") for update in updates],
         }
-        return self._send("POST", self._table, body, accepted=409).status != 409
-
-    def _fetch_config(self) -> None:
-        """Ask the server for the prefix of the warehouse. It may not send the client to another server."""
-        if self._table:
-            return
-        query = f"?warehouse={quote(self._warehouse, safe='')}" if self._warehouse else ""
-        response = self._send("GET", f"{self._url}/config{query}")
-        if not isinstance(config := response.document, dict) or "defaults" not in config:
-            raise Permanent(f"{self.label} is not an Iceberg REST catalog; check catalog.url", code="catalog")
-        config = (config["defaults"] or {}) | (config.get("overrides") or {})
-        prefix = quote(config.get("prefix", ""), safe="/%")
-        namespace = unquote(config.get("namespace-separator", "%1F")).join(self._namespace)
-        self._namespaces = "/".join(filter(None, [self._url, prefix, "namespaces"]))
-        self._tables = f"{self._namespaces}/{quote(namespace, safe='')}/tables"
-        self._table = f"{self._tables}/{quote(self._name, safe='')}"
-
-    def _send(self, method: str, url: str, body: Any = None, *, accepted: int = 0) -> HttpResponse:
-        def build_request(credentials: Credentials | None) -> HttpRequest:
-            headers = credentials.headers if credentials else {}
-            limits: dict[str, Any] = {"timeout": REQUEST_SECONDS, "max_bytes": MAX_METADATA_BYTES}
-            return HttpRequest(method=method, url=URL(url, encoded=True), headers=headers, body=body, **limits)
-
-        sending = asyncio.run_coroutine_threadsafe(self._client.send_request(build_request), self._loop)
-        try:
-            response = sending.result(5 * REQUEST_SECONDS)  # the loop may have ended
-            if response.status != accepted:
-                classify_response(response, (), self._client.context.clock())
-        except (Permanent, Retryable) as error:
-            error.args = (f"{self.label} has failed: {error}",)
-            raise
-        return response
+        return self._session.send("POST", self._session.table_url, body, accepted=409).status != 409
 
     @staticmethod
     def _parse_version(response: HttpResponse) -> Version:

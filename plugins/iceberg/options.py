@@ -14,6 +14,7 @@ from collect_node.plugin.options import (
     about,
     check_url,
     report_ignored,
+    require_package,
 )
 from plugins.http.sign_in import Auth
 from plugins.sql.connection import SqlOptions
@@ -49,6 +50,18 @@ class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = ""
     warehouse: Annotated[str, about("For a REST catalog: the warehouse to ask it for.", "analytics")] = ""
     auth: Auth | None = None
+    sigv4: Annotated[
+        str,
+        about(
+            "For a REST catalog: sign its requests with the AWS keys or the role of the bucket. The value is the "
+            "signing name of the service.",
+            "glue",
+            pattern=r"^[a-z0-9-]*$",
+        ),
+    ] = ""
+    vended_credentials: Annotated[
+        bool, about("For a REST catalog: read and write the files in S3 with temporary keys that it hands out.", True)
+    ] = False
     name: Annotated[str, about("For a SQL catalog: the name that other programs give it.", "lake")] = "default"
     password: Annotated[
         Secret | None, about("For a SQL catalog: the password of the user in `url`.", {"secret": "CATALOG_DB"})
@@ -59,11 +72,15 @@ class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             check_url("url", self.url, ("http", "https"), "https://catalog.example.org")
         else:
             self.build_sql_options()
+        if self.sigv4 and self.auth:
+            raise InvalidOption("sigv4", "cannot be used with auth", remedy="remove one of them")
+        if self.sigv4:
+            require_package("sigv4", "botocore", "s3")
         if self.table and not ("." in self.table and all(self.table.split("."))):
             raise InvalidOption("table", "must name a namespace and a table", remedy="write it like sales.orders")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        for name in ("name", "password") if self.is_rest else ("warehouse", "auth"):
+        for name in ("name", "password") if self.is_rest else ("warehouse", "auth", "sigv4", "vended_credentials"):
             if getattr(self, name) != getattr(IcebergCatalog(url=self.url), name):
                 yield report_ignored(f"catalog/{name}", f"on a {'REST' if self.is_rest else 'SQL'} catalog")
 
@@ -73,3 +90,8 @@ class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def build_sql_options(self) -> SqlOptions:
         return SqlOptions(url=self.url, password=self.password, timeout=60)
+
+
+def name_table(catalog: IcebergCatalog | None, location: str) -> str:
+    """Return the namespace and the name under which a catalog has the table in this folder."""
+    return (catalog and catalog.table) or f"default.{location.rpartition('/')[2].replace('.', '_')}"

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, report_ignored
 from plugins.files.stores.address import list_hosts
 from plugins.iceberg.options import METADATA_SUFFIX, IcebergCatalog, split_metadata_file
 from plugins.iceberg.table import IcebergTable
@@ -23,6 +23,8 @@ class _CatalogOptions(LakeOptions):
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         yield from catalog.find_ignored(usage) if (catalog := getattr(self, "catalog", None)) else ()
+        if catalog and catalog.vended_credentials and not self.path.startswith("s3://"):
+            yield report_ignored("catalog/vended_credentials", "unless path begins with s3://")
 
 
 class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
@@ -32,6 +34,9 @@ class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
         super().__post_init__()
         if self.catalog and split_metadata_file(self.path)[1]:
             raise InvalidOption("path", "names a metadata file", remedy="name its table's folder, or remove catalog")
+        if self.catalog and self.catalog.vended_credentials and PLACEHOLDER in self.path:
+            problem = "cannot have {stream} with catalog.vended_credentials, whose keys cannot list the tables"
+            raise InvalidOption("path", problem, remedy="name one table")
 
 
 class IcebergSinkOptions(_CatalogOptions, LakeSinkOptions, kw_only=True):

@@ -31,8 +31,12 @@ class IcebergTable(LakeTable[Any]):
         if not cls._is_imported:  # later calls must not need a thread: all threads may be waiting for them
             await asyncio.to_thread(importlib.import_module, "plugins.iceberg.versions")
             cls._is_imported = True
+        from plugins.iceberg.vending import use_vended_keys
+
         folder, _ = split_metadata_file(context.options.path)
-        return cls(context, await open_store(context, folder), writer)
+        is_vended = context.options.catalog and context.options.catalog.vended_credentials
+        store_context = use_vended_keys(context, writes=bool(writer)) if is_vended else context
+        return cls(context, await open_store(store_context, folder), writer)
 
     @classmethod
     def choose_type(cls, source: Type) -> Type:

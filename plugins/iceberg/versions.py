@@ -25,7 +25,7 @@ from plugins.iceberg.catalogs import CATALOG_PROPERTY, Catalog, FolderCatalog, R
 from plugins.iceberg.files import TableFiles, normalize_location
 from plugins.iceberg.folders import FolderReader
 from plugins.iceberg.manifests import Manifests, describe_files
-from plugins.iceberg.options import split_metadata_file
+from plugins.iceberg.options import name_table, split_metadata_file
 from plugins.lakes.table import COLUMNS_PROPERTY, DataFile, Snapshot, TableCommit, list_required_parts
 
 MAX_SNAPSHOTS = 1000
@@ -51,7 +51,7 @@ class TableVersions:
         self._files = TableFiles(store, self._location)
         self._marker = writer and f"collect.marker.{writer}"
         self._manifests = Manifests(self._files)
-        self._name = (options and options.table) or f"default.{self._location.rpartition('/')[2].replace('.', '_')}"
+        self._name = name_table(options, self._location)
         self._catalog: Catalog = FolderCatalog(self._files)
         if not writer:
             self._catalog = FolderReader(self._files, metadata_file, context.warn)

@@ -288,7 +288,7 @@ class Mysql(ServerDatabase):
             "port": url.port,
             "unix_socket": url.socket or None,
             "user": url.user,
-            "password": self._settings.password.encode(),  # the driver would encode text as Latin-1
+            "password": (await self._settings.fetch_password()).encode(),  # the driver would encode it as Latin-1
             "db": url.database or None,
             "conv": {key: value for key, value in conversions.items() if key not in _AS_TEXT},
             "autocommit": True,

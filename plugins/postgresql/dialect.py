@@ -199,7 +199,7 @@ class Postgresql(ServerDatabase):
             host=url.socket or settings.address or url.host,
             port=url.port,
             user=url.user,
-            password=settings.password or "",  # with None, the driver would read ~/.pgpass
+            password=await settings.fetch_password(),  # with None, the driver would read ~/.pgpass
             database=url.database or None,
             statement_cache_size=0,
             server_settings=_REPLICATION_SETTINGS if settings.replication else None,

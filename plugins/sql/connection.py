@@ -184,7 +184,8 @@ async def connect_database(
     settings = ConnectionSettings(
         url=replace(url, is_chain_enough=False) if options.tls == "verify" else url,
         file=context.roots.resolve(url.path) if url.path else Path(),
-        password=options.password or "",
+        password="" if context.password else options.password or "",  # a pool outlasts a renewed password
+        renewed_password=context.password,
         tls=options.tls,
         timeout=options.timeout,
         target=target,

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from collect_node.plugin import CollectError, Retryable
-from collect_node.plugin.context import RaiseAlert
+from collect_node.plugin.context import RaiseAlert, RenewedSecret
 from collect_node.plugin.types import Field
 from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
@@ -236,6 +236,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `address`: the host's address, if `[network]` has checked it. `file`: where `url.path` is on this machine.
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     `inspected_target`: the `target` of a sink that only reads its tables on this connection.
+    `renewed_password`: takes the place of `password`, if that comes from a command.
     `route`: the SSH tunnel and the TLS files of a named connection.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     `allow_hidden_rows`: row-level security may hide rows; see `plugins.row_security`.
@@ -246,6 +247,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     address: str = ""
     file: Path = Path()
     password: str = ""
+    renewed_password: RenewedSecret[str] | None = None
     tls: Tls = "auto"
     timeout: float = 600.0
     target: str = ""
@@ -261,6 +263,10 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
         if self.route.tls and self.route.tls.ca and self.url.tls != "off":
             tls = "verify"
         msgspec.structs.force_setattr(self, "tls", "off" if self.url.socket else tls)
+
+    async def fetch_password(self) -> str:
+        """Return the password for a new connection. Raises CollectError if its command fails."""
+        return self.password if self.renewed_password is None else await self.renewed_password.fetch()
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""

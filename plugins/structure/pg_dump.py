@@ -54,6 +54,7 @@ async def dump_sections(
     command += [f"--exclude-table-data={name}" for name in unreadable]
     with tempfile.TemporaryDirectory() as folder:
         environment = _build_environment(source.settings, Path(folder))
+        environment["PGPASSWORD"] = await source.settings.fetch_password()
         if not conforms:
             environment["PGOPTIONS"] = "-c standard_conforming_strings=on"
         before = await _run_program([*command, "--section=pre-data"], environment)
@@ -109,7 +110,6 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
         "PGHOSTADDR": "" if settings.address == url.host else settings.address,
         "PGPORT": str(url.port),
         "PGUSER": url.user,
-        "PGPASSWORD": settings.password,
         "PGDATABASE": url.database,
         "PGSSLMODE": _SSL_MODES[settings.tls],
         "PGCONNECT_TIMEOUT": str(url.connect_timeout or 30),

@@ -48,6 +48,10 @@ class Settings:
     password_stdin: Annotated[
         Flag, Parameter(help="Read the password, the bearer token or the key of a bucket from standard input.")
     ] = False
+    credentials: Annotated[
+        str | None,
+        Parameter(help="Use the AWS role or the command of [credentials.NAME] in node.toml, not a password."),
+    ] = None
     header: Annotated[RepeatedOption, Parameter(help='A header for an HTTP API, as "Name: value".')] = ()
     option: Annotated[
         RepeatedOption, Parameter(help="A further option, such as tls=verify, auth.type=oauth2 or s3.region=eu-west-1.")
@@ -92,6 +96,7 @@ def add_connection(
     if not address and (is_local or settings != DEFAULT_SETTINGS):
         raise UsageError("the URL is missing; without it, a local connection is sent to the mesh as it is")
     given = _build_spec(address, settings) if address else _get_local_connection(name)
+    given = replace(given, credentials=settings.credentials or given.credentials)
     given = replace(given, nodes=split_node_names(nodes) or given.nodes, allow_sql=allow_sql or given.allow_sql)
     spec = local.check_local_connection(name, given).spec
     uses_file = bool(address) and _should_use_file(endpoint, is_local=is_local, needs_mesh=bool(nodes or tenant))
@@ -113,7 +118,7 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
     sources = name_password_sources(spec.url)
     if spec.tls and spec.tls.key and not (given.tls and given.tls.key):
         print("the connection stores the client key from the URL, PGSSLKEY or ~/.postgresql", file=sys.stderr)
-    if given.password or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url):
+    if given.password or given.credentials or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url):
         return spec
     if uses_file and (option := get_store_option(spec.url)) in ("s3", "azure", "gcs") and "sig=" not in given.url:
         names = ("endpoint", "region", "account", *given.options.get(option, {}))
@@ -121,6 +126,10 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
             return spec
         return replace(
             spec, options={option: {key: value for key, value in spec.options[option].items() if key in names}}
+        )
+    if get_store_option(spec.url) == "s3" and not spec.options["s3"].get("access_key"):
+        print(
+            "the connection has no keys, so the bucket must be public; for a role, add --credentials", file=sys.stderr
         )
     if spec.password:
         print(f"the password is taken from {sources}", file=sys.stderr)
@@ -148,7 +157,7 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
             create_client_context(TlsFiles(**contents))
     except Permanent as error:
         raise UsageError(str(error)) from None
-    if url.startswith("sftp://") and not settings.ssh:
+    if url.startswith("sftp://") and not (settings.ssh or settings.credentials):
         return _build_sftp_spec(url, password, settings)
     return ConnectionSpec(
         url=url,

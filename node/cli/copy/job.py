@@ -194,9 +194,10 @@ def _build_config(draft: DraftTask) -> Config:
     roots = {name: RootConfig(path=root.path) for name, root in config.roots.items() if draft.file}
     roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=Path("/"))}
     plain = load_config(None, {}, {"mesh.mdns": "false"}, cwd=Path("/proc"))
-    return replace(
-        plain, roots=roots, network=network, exec=config.exec, node=replace(plain.node, data_dir=config.node.data_dir)
-    )
+    node = replace(plain.node, data_dir=config.node.data_dir)
+    needs_credentials = any(connection.spec.credentials for connection in draft.named)
+    credentials = load_node_config(None).credentials if needs_credentials else config.credentials
+    return replace(plain, roots=roots, network=network, exec=config.exec, node=node, credentials=credentials)
 
 
 def _split_domains(text: str | None) -> list[str]:

@@ -146,6 +146,7 @@ async def open_job(
     `connections`: see `export_connections`. `step`: what an error message begins with. `is_command`: see
     `NetworkRules`.
     """
+    from node.execution.host.grants import Grants
     from node.execution.host.plugin_context import PluginCounters
     from node.execution.host.plugins import JobPlugins, PluginHost
     from node.execution.host.programs import list_programs
@@ -173,6 +174,7 @@ async def open_job(
         network=rules,
         programs=list_programs(config),
         functions=config.exec.functions,
+        grants=Grants(config.credentials, is_command=is_command),
     )
     try:
         plugins = JobPlugins(job, host)

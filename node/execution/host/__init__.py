@@ -12,6 +12,7 @@
     shared_rate        waits for the rate tokens and concurrency permits that tasks share
     roots              the folders in which plugins may read and write
     environment        hides the credentials in the environment from the libraries in a worker
+    grants             which plugins get an AWS role or the output of a command
     sandbox            what the plugins of an isolated tenant may reach
     programs           the programs that tasks may run
     installer          installs connectors with pip

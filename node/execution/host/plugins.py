@@ -44,6 +44,7 @@ from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.host.dead_letters import ReplaySource
+from node.execution.host.grants import Grant, Grants
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_calls import (
     CheckRunReading,
@@ -76,6 +77,7 @@ from node.spec.streams import (
     trace_cursor_field,
 )
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
+from plugins.credentials.renewal import Renewable
 from plugins.net import NetworkRules
 from plugins.option_decoding import (
     HOST_REMEDY,
@@ -164,6 +166,7 @@ class PluginHost:
     functions: Mapping[str, str] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
+    grants: Grants = field(default_factory=lambda: Grants({}))
     shared: dict[Hashable, Any] | None = None
     """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
 
@@ -203,6 +206,7 @@ class JobPlugins:
         self._first_connections: dict[str, connections.Connection] = {}
         self._sink_facts = _SinkFacts()
         self._first_secrets: dict[str, str] = {}
+        self._command_passwords: set[Renewable[str]] = set()
         self.spec = self._task_spec = decode_job_spec(job.spec)
         self._binder: NameBinder | None = None
         if job.stream is not None or b"{stream}" in job.spec:
@@ -236,6 +240,7 @@ class JobPlugins:
         plugins.drain_job = self.drain_job
         plugins._first_connections = self._first_connections
         plugins._first_secrets = self._first_secrets
+        plugins._command_passwords = self._command_passwords
         if plugins.key.task == self.key.task:  # a comparison derives the plugins of another task
             plugins._binder = self.binder
             plugins._sink_facts = self._sink_facts
@@ -269,6 +274,31 @@ class JobPlugins:
         except Retryable:  # it is being replaced, or was deleted
             return True
 
+    def discard_command_passwords(self) -> bool:
+        """Let the next attempt run the commands of this job's connections again. Returns whether there are any."""
+        for password in self._command_passwords:
+            password.discard()
+        return bool(self._command_passwords)
+
+    async def _prefetch_password(self, table: Mapping[str, Any]) -> None:
+        """Run the command of the table's connection, if it has one, so that `_build_context` need not block."""
+        if "connection" in table and (password := self._find_grant(self.read_connection(table)).password):
+            await password.fetch()
+
+    def _find_grant(self, connection: connections.Connection | None) -> Grant:
+        """At a site, its owner must allow the connection before any command runs for it."""
+        if connection is not None and self.job.tenant == UPSTREAM:
+            self._require_site_connection(connection.info.name)
+        grant = self._host.grants.find_grant(connection)
+        if renewed := grant.password or grant.aws_keys:
+            renewed.add_to_mask(self.secret_values)
+        return grant
+
+    def _require_site_connection(self, name: str) -> None:
+        if not may_use_connection(self.job.policy or TenantPolicy(), name):
+            remedy = explain_grant(UPSTREAM, "connections", name)
+            raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
+
     def format_run_command(self, option: str, stream: str = "") -> str:
         """Return the command that runs the task with an option, for error messages."""
         spec = self.spec
@@ -279,6 +309,7 @@ class JobPlugins:
     async def create_source(self) -> Source:
         if self.job.letters:
             return ReplaySource(self.job.letters, self.job.letter_types, self.stream, has_tables=self.follows_log)
+        await self._prefetch_password(self.spec.source)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
@@ -391,6 +422,7 @@ class JobPlugins:
         return self.spec.mode == "incremental" and self.registry.get_source(self.source).captures_changes
 
     async def _initialize_sink(self, table: Mapping[str, Any]) -> Sink:
+        await self._prefetch_password(table)
         plugin_class, context = self._prepare_sink_table(table)
         sink = plugin_class()
         await sink.initialize(context)
@@ -812,9 +844,6 @@ class JobPlugins:
             return replace(host, functions=self.process_host.functions), False
         if connection is None:
             return host, True
-        if not may_use_connection(policy, name := connection.info.name):
-            remedy = explain_grant(UPSTREAM, "connections", name)
-            raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
         if connection.info.url.startswith(("duckdb:", "sqlite:")) and table["plugin"] == "sql":  # it has no other path
             return replace(host, roots=self.process_host.roots), True
         return host, not (connection.info.plugin == table["plugin"] == "sqlalchemy")
@@ -826,9 +855,13 @@ class JobPlugins:
         plugin = str(table["plugin"])
         if (connection := self.read_connection(table)) is not None:
             host = host.restrict_to(connection)
+        grant = self._find_grant(connection)
         isolated = self.spec.isolated
         if self.job.tenant == UPSTREAM:
             host, isolated = self._apply_site_grants(host, table, connection)
+        if connection is not None and grant.password is not None:
+            self._command_passwords.add(grant.password)
+            connection = connections.fill_password(connection, grant.password.read())
         options, secrets = self._resolve_options(plugin_class, table, reserved_keys, connection)
         max_download: int = getattr(host.network, "max_download", MAX_DOWNLOAD)
         return PluginContext(
@@ -844,6 +877,9 @@ class JobPlugins:
             locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._describe_holder),
             isolated=isolated,
             connection_url="" if connection is None else connection.info.url,
+            password=grant.password,
+            aws_keys=grant.aws_keys,
+            aws_catalogs=grant.aws_catalogs,
             read_only=self.job.tenant == UPSTREAM,
             has_sibling_streams=bool(self.stream_name) or self.captures_changes,
             secrets=secrets,
@@ -883,9 +919,9 @@ class JobPlugins:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
 
     def _log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
-        if self.secret_values:
+        if secrets := frozenset(self.secret_values):  # a thread may add a renewed one
             # A program's output is logged line by line, so each line of a secret such as a PEM key is masked too.
-            values = {part for value in self.secret_values for part in (value, *value.splitlines()) if part}
+            values = {part for value in secrets for part in (value, *value.splitlines()) if part}
             event = mask_record(event, values)
             fields = mask_record(fields, values)
         self._host.log(event, plugin=plugin, task=self.key.task, **fields)

@@ -14,11 +14,14 @@ from node.spec.connections import Connection, list_endpoints, list_servers, list
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
 from plugins.http.fetch import is_same_origin
 from plugins.http.session import SessionPool
-from plugins.net import NetworkRules, Route, require_valid_host
+from plugins.net import METADATA_ADDRESS, NetworkRules, Route, is_metadata_address, require_valid_host
 
 
 class TenantRules(NetworkRules):
-    """An address that is not public must be allowed for both the node and the tenant."""
+    """An address that is not public must be allowed for both the node and the tenant.
+
+    No network that is allowed covers the metadata service, which hands out the identity of the host.
+    """
 
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
         both = [
@@ -31,7 +34,13 @@ class TenantRules(NetworkRules):
         self._node = node
         self._tenant = tenant
 
+    def find_block_reason(self, address: str) -> str | None:
+        return super().find_block_reason(address) or (METADATA_ADDRESS if is_metadata_address(address) else None)
+
     def check_address(self, host: str, address: str) -> None:
+        if is_metadata_address(address):
+            problem = f"host {host!r} has the address {address}, which is {METADATA_ADDRESS}"
+            raise Permanent(f"{problem}; no task of a tenant may reach it", code="network")
         self._node.check_address(host, address)
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
@@ -59,8 +68,9 @@ class GrantedRules(NetworkRules):
     """Allows every address except those that the node denies, and those at which clouds serve credentials."""
 
     def find_block_reason(self, address: str) -> str | None:
-        reason = super().find_block_reason(address)
-        return reason if reason in ("denied", "a cloud metadata address") else None
+        if is_metadata_address(address):
+            return METADATA_ADDRESS
+        return "denied" if super().find_block_reason(address) == "denied" else None
 
 
 class ConnectionRules(NetworkRules):

@@ -70,6 +70,8 @@ COMMIT_GRACE_SECONDS = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
 WARMUP_TIMEOUT = 60.0
 """Seconds."""
+_LOGIN_CODES = ("credentials", "access", "http-401")
+"""The errors with which a database, a store or an API refuses a password."""
 _ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 
 
@@ -452,12 +454,14 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
     if not fault.expected:
         where = locate_error(error)
         host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=fault.message, where=where)
+    is_renewed = fault.code in _LOGIN_CODES and plugins.discard_command_passwords()
+    # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
+    is_outdated = fault.code == "credentials" and plugins.has_outdated_credentials()
     return {
         "state": "failed",
-        "code": fault.code,
+        "code": "secret-command" if is_renewed else fault.code,
         "error": fault.message,
-        # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
-        "retryable": fault.retryable or (fault.code == "credentials" and plugins.has_outdated_credentials()),
+        "retryable": fault.retryable or is_renewed or is_outdated,
         "after": fault.after,
         "give_up_after": fault.give_up_after,
         "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),

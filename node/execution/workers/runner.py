@@ -20,6 +20,7 @@ import msgspec
 from collect_node.plugin import Retryable
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
+from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
 from node.execution.host.loop import JobLoop, StopReason
 from node.execution.host.plugin_context import PluginCounters
@@ -102,6 +103,7 @@ class Runner:
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,
         programs: ProgramRules = NO_PROGRAMS,
+        credentials: dict[str, CredentialsConfig] | None = None,
     ) -> None:
         self._on_report = on_report
         self._web = SessionPool(network)
@@ -141,6 +143,7 @@ class Runner:
             data_keys=secrets.cipher.keys,
             network=network.arguments,
             programs=programs,
+            credentials=credentials or {},
             cadence=self._host.cadence,
         )
         owner = WorkerOwner(

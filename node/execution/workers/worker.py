@@ -23,6 +23,7 @@ import uvloop
 
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.environment import hide_credential_variables
+from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
@@ -114,6 +115,7 @@ class NodeConnection(asyncio.Protocol):
             ask=self._calls.call_service,
             programs=Programs(setup.programs),
             functions=setup.programs.functions,
+            grants=Grants(setup.credentials, is_command=rules.is_command),
             shared={},
         )
         self._bundles = BundleQueue(

@@ -16,6 +16,7 @@ from typing import Any, cast
 import msgspec
 
 from node.calls import Ask, Call, R, decode_call
+from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.host.plugin_calls import PLUGIN_CALLS
 from node.execution.host.plugins import Cadence
@@ -40,6 +41,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     cadence: Cadence
     data_keys: tuple[bytes, ...] = ()
     programs: ProgramRules = NO_PROGRAMS
+    credentials: dict[str, CredentialsConfig] = {}
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):

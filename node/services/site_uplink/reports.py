@@ -22,7 +22,7 @@ from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
     "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout",
-    "tls", "unreachable",
+    "tls", "unreachable", "expired", "role", "secret-command",
 })  # fmt: skip
 _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.options import InvalidOption, OptionProblem, check_url, report_ignored, require_package
-from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network
+from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network, find_role
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.inputs import FileLocation, LocalFiles
@@ -112,7 +112,7 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
         return FolderStore(context.roots, path)
     if isinstance(access := resolve_access(context.options), Sftp):
         return SftpStore(await open_server(context, path, access))
-    return BucketStore(Bucket(path, access, await check_network(context, access)))
+    return BucketStore(Bucket(path, access, await check_network(context, access), await find_role(context, access)))
 
 
 async def open_location(context: PluginContext) -> FileLocation:
@@ -121,7 +121,7 @@ async def open_location(context: PluginContext) -> FileLocation:
     if isinstance(access := resolve_access(options), Sftp):
         return SftpFiles(await open_server(context, options.path, access), may_grow=options.min_age == 0)
     if access is not None:
-        return BucketFiles(options.path, access, await check_network(context, access))
+        return BucketFiles(options.path, access, await check_network(context, access), await find_role(context, access))
     if is_url(options.path):
         from plugins.files.stores.web import WebFile  # few workers need it, and it takes long to load
 

@@ -3,13 +3,14 @@
 import contextlib
 import re
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import IO, TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
+from collect_node.plugin.context import AwsKeys, RenewedSecret
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
@@ -26,6 +27,7 @@ REQUEST_TIMEOUT = timedelta(seconds=60)
 """How long one request may take, and for how long a failed request is repeated."""
 _DEFAULT_REGION = "us-east-1"
 _WRONG_REGION_CODES = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
+_EXPIRED_CODES = ("ExpiredToken", "TokenRefreshRequired")
 _ERROR_BODY = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<\n]*)", re.DOTALL)
 _STATUS = re.compile(r"(?:status |\()code: (?P<status>\d+)")
 
@@ -36,7 +38,7 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     endpoint: Annotated[str, about("The URL of the store, if it is not Amazon's.", "https://s3.example.org")] = ""
     region: Annotated[str, about("The region of the bucket.", "eu-central-1")] = _DEFAULT_REGION
     access_key: Annotated[
-        MaybeSecret, about("The id of the access key. Without one the bucket must be public.", "AKIA0123")
+        MaybeSecret, about("The id of the access key. Without it or a role, the bucket must be public.", "AKIA0123")
     ] = ""
     secret_key: Annotated[Secret, about("The secret access key.", {"secret": "S3_KEY"})] = ""
     session_token: Annotated[Secret, about("The session token of a temporary key.", {"secret": "S3_TOKEN"})] = ""
@@ -57,24 +59,39 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def url(self) -> str:
         return self.endpoint or f"https://s3.{self.region}.amazonaws.com"
 
-    def create_client(self, name: str, **settings: Any) -> "S3Store":
+    @property
+    def fixed_keys(self) -> AwsKeys:
+        return AwsKeys(self.access_key, self.secret_key, self.session_token)
+
+    def create_client(self, name: str, role: RenewedSecret[AwsKeys] | None = None, **settings: Any) -> "S3Store":
+        """`role` takes the place of the keys. Without either, the client signs nothing and looks for no identity."""
         from obstore.store import S3Store
 
-        keys: dict[str, Any] = {"skip_signature": True}
-        if self.access_key:
-            # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
-            credentials = {
-                "access_key_id": self.access_key,
-                "secret_access_key": self.secret_key,
-                "token": self.session_token or None,
-                "expires_at": None,
+        def provide_keys() -> dict[str, Any]:
+            keys = role.read() if role else self.fixed_keys
+            return {
+                "access_key_id": keys.access_key,
+                "secret_access_key": keys.secret_key,
+                "token": keys.session_token or None,
+                "expires_at": role and datetime.fromtimestamp(role.due_at, UTC),
             }
-            keys = {"credential_provider": lambda: credentials}
+
+        # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
+        is_signed = role or self.access_key
+        keys: dict[str, Any] = {"credential_provider": provide_keys} if is_signed else {"skip_signature": True}
         keys["aws_endpoint_url_s3"] = self.url  # the variable of this name overrides `endpoint`
         return S3Store(name, endpoint=self.url, region=self.region, **settings, **keys)
 
 
 BucketOptions = S3 | Azure | Gcs
+
+
+async def find_role(context: PluginContext, options: BucketOptions) -> RenewedSecret[AwsKeys] | None:
+    """Return the identity of a bucket without keys; None if it is anonymous. Raises CollectError."""
+    role = context.aws_keys
+    if role is None or not isinstance(options, S3) or options.access_key:
+        return None
+    return role if (await role.fetch()).access_key else None
 
 
 async def check_network(context: PluginContext, options: BucketOptions) -> str:
@@ -120,24 +137,31 @@ def _pin_to_endpoint(url: str, gateway: str) -> "ClientConfig":
 
 
 class Bucket:
-    """A connection. `name`: the bucket. `base`: its URL. `path`: what follows. `store`: the client of obstore."""
+    """A connection. `name`: the bucket. `base`: its URL. `path`: what follows. `store`: the client of obstore.
+
+    `role`: the result of `find_role`.
+    """
 
     copies_later = False
     """Whether the store may answer a request to copy an object before it has made the copy."""
     delete_batch = 1000
     """The most objects that one request deletes."""
 
-    def __init__(self, path: str, options: BucketOptions, gateway: str) -> None:
+    def __init__(
+        self, path: str, options: BucketOptions, gateway: str, role: RenewedSecret[AwsKeys] | None = None
+    ) -> None:
         scheme, _, rest = path.partition("://")
         authority, _, self.path = rest.partition("/")
         self.name = authority.partition("@")[0]
         self.base = f"{scheme}://{authority}/"
         self._where = f"{options.noun} {self.name!r} at {options.url}"
         self._options = options
+        self._role = role
         self.copies_later = isinstance(options, Azure)
         self.delete_batch = options.delete_batch
         self.store = options.create_client(
             self.name,
+            **({"role": role} if role else {}),
             client_options={
                 **_pin_to_endpoint(options.url, gateway),
                 "timeout": REQUEST_TIMEOUT,
@@ -161,6 +185,8 @@ class Bucket:
         """Turn the errors of the store into plugin errors, except FileNotFoundError and AlreadyExistsError."""
         from obstore.exceptions import AlreadyExistsError, BaseError
 
+        if self._role is not None:
+            self._role.read()  # obstore would hide the cause if the renewal failed inside of it
         try:
             yield
         except AlreadyExistsError:
@@ -185,9 +211,16 @@ class Bucket:
             return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
             return build_file_changed_error(self._where, "a file has changed")
+        if self._role is not None and code in _EXPIRED_CODES:
+            self._role.discard()
+            return Retryable(f"{self._where}: the temporary keys have expired, and are fetched again", code="expired")
         if status in ("401", "403"):
             detail = f" ({message})" if message else ""
-            return Permanent(f"{self._where}: access is refused{detail}; {self._options.login_remedy}", code="access")
+            remedy = self._options.login_remedy
+            if self._role is not None:
+                self._role.discard()
+                remedy = "check what the role may do in this bucket"
+            return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access")
         if status and status != "404":
             error_type = Retryable if status >= "500" else Permanent
             return error_type(f"{self._where}: the store answers {status} {message}".rstrip(), code="store")
@@ -195,12 +228,18 @@ class Bucket:
         return None if status else Retryable(unreachable, code="unreachable")
 
 
-def build_storage_options(options: S3 | Azure, gateway: str) -> dict[str, str]:
-    """Return the options for a library that has its own copy of obstore's client, as deltalake does."""
+def build_storage_options(
+    options: S3 | Azure, gateway: str, role: RenewedSecret[AwsKeys] | None = None
+) -> dict[str, str]:
+    """Return the options for a library that has its own copy of obstore's client, as deltalake does.
+
+    They have the present keys of `role`, so build them again for each use, in a thread.
+    """
     if isinstance(options, S3):
         place = {"aws_endpoint_url": options.url, "aws_region": options.region}
-        keys = {"aws_access_key_id": options.access_key, "aws_secret_access_key": options.secret_key}
-        keys["aws_session_token"] = options.session_token
+        present = role.read() if role else options.fixed_keys
+        keys = {"aws_access_key_id": present.access_key, "aws_secret_access_key": present.secret_key}
+        keys["aws_session_token"] = present.session_token
     else:
         place = {"azure_storage_endpoint": options.url, "azure_storage_account_name": options.account or "account"}
         keys = {"azure_storage_account_key": options.account_key, "sas_token": options.sas_token.rpartition("?")[2]}
@@ -212,9 +251,11 @@ def build_storage_options(options: S3 | Azure, gateway: str) -> dict[str, str]:
 class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
-    def __init__(self, path: str, options: BucketOptions, gateway: str = "") -> None:
+    def __init__(
+        self, path: str, options: BucketOptions, gateway: str = "", role: RenewedSecret[AwsKeys] | None = None
+    ) -> None:
         self._path = path
-        self._bucket = Bucket(path, options, gateway)
+        self._bucket = Bucket(path, options, gateway, role)
         self._pattern = self._bucket.path
         self._prefix = get_fixed_prefix(self._pattern)
 

@@ -17,7 +17,7 @@ COMMAND = [str(Path(sys.executable).with_name("collect")), "copy"]
 
 @pytest.fixture(autouse=True)
 def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith(("PG", "AWS_", "XDG_", "COLLECT_"))]:
+    for name in [name for name in os.environ if name.startswith(("PG", "XDG_", "COLLECT_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "work").mkdir()

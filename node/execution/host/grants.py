@@ -1,0 +1,97 @@
+"""Decides which plugins get an AWS identity or the output of a command.
+
+On a node, a plugin gets them only through a connection, and only if all of this holds: an admin of the whole mesh has
+added the connection; `[credentials.NAME]` in node.toml lists it; and that section lists its servers. No option of a
+task is consulted. Inside a command such as `collect copy`, a plugin also gets the AWS identity of the caller.
+"""
+
+import functools
+import re
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.context import AwsKeys
+from collect_node.plugin.hosts import is_allowed_host
+from node.config.credentials import CredentialsConfig
+from node.execution.host.environment import read_original_variables
+from node.spec.connections import Connection, list_endpoints, make_connection_key
+from node.spec.tenant_grants import DEFAULT
+from plugins.credentials.aws import CallerIdentity, issue_command_keys, issue_role_keys
+from plugins.credentials.commands import SecretCommand
+from plugins.credentials.renewal import Renewable
+from plugins.files.stores.schemes import get_store_option
+
+
+class Grant(NamedTuple):
+    """What one plugin gets; see `PluginContext`."""
+
+    password: Renewable[str] | None = None
+    aws_keys: Renewable[AwsKeys] | None = None
+    aws_catalogs: Sequence[str] | None = None
+
+
+class Grants:
+    """The credentials of one process. `sections`: `[credentials]` of node.toml. `is_command`: see `NetworkRules`."""
+
+    def __init__(self, sections: Mapping[str, CredentialsConfig], *, is_command: bool = False) -> None:
+        self._sections = sections
+        self._is_command = is_command
+        self._grants: dict[tuple[str, str, bool], Grant] = {}
+
+    def find_grant(self, connection: Connection | None) -> Grant:
+        """Return what a plugin with this connection gets. Raises Permanent if it asks for more than is allowed."""
+        if connection is not None and connection.spec.credentials:
+            return self._require_grant(connection, connection.spec.credentials)
+        if self._is_command and (connection is None or connection.info.granted):
+            return Grant(aws_keys=self._caller_keys)
+        return Grant(aws_catalogs=None if connection is None else ())
+
+    @functools.cached_property
+    def _caller_keys(self) -> Renewable[AwsKeys]:
+        return Renewable("your AWS credentials", CallerIdentity(read_original_variables()).issue_keys)
+
+    def _require_grant(self, connection: Connection, name: str) -> Grant:
+        info = connection.info
+        section = self._sections.get(name)
+        if problem := _find_refusal(connection, name, section):
+            text = f"the connection {info.name!r} may not use the credentials {name!r}: {problem}"
+            raise Permanent(text, code="permission")
+        assert section is not None
+        is_bucket = get_store_option(info.url) == "s3"
+        key = name, make_connection_key(info.tenant, info.name), is_bucket
+        if key not in self._grants:
+            self._grants[key] = _build_grant(name, section, key[1], is_bucket=is_bucket)
+        return self._grants[key]
+
+
+def _find_refusal(connection: Connection, name: str, section: CredentialsConfig | None) -> str:
+    info = connection.info
+    where = f"[credentials.{name}] in node.toml"
+    if not info.granted:
+        return "only an admin of the whole mesh can add such a connection"
+    if section is None:
+        return f"add {where} on each host that has the connection"
+    if (key := make_connection_key(info.tenant, info.name)) not in section.connections:
+        return f'add "{key.removesuffix(f"@{DEFAULT}")}" to connections of {where}'
+    is_bucket = get_store_option(info.url) == "s3"
+    if section.role and not is_bucket:
+        return f"a role serves only S3; for a token of RDS, set command of {where}"
+    if is_bucket and not connection.spec.options["s3"].get("endpoint"):
+        return ""
+    foreign = [host for host, _ in list_endpoints(connection.spec) if not is_allowed_host(host, section.hosts)]
+    return f'add "{min(foreign)}" to hosts of {where}' if foreign else ""
+
+
+def _build_grant(name: str, section: CredentialsConfig, connection_key: str, *, is_bucket: bool) -> Grant:
+    label = f"the credentials {name!r}"
+    environment = read_original_variables()
+    command = SecretCommand(label, section.command, environment)
+    if not is_bucket:
+        return Grant(password=Renewable(label, command.issue_password, section.lifetime), aws_catalogs=())
+    issue = functools.partial(issue_command_keys, command)
+    if section.role:
+        session_name = re.sub(r"[^\w@-]", "-", f"collect-{connection_key}")[:64]  # CloudTrail shows it
+        role = {"role": section.role, "external_id": section.external_id, "session_name": session_name}
+        issue = functools.partial(issue_role_keys, label, environment, **role)
+    return Grant(aws_keys=Renewable(label, issue, section.lifetime), aws_catalogs=section.catalogs)

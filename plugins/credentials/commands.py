@@ -1,0 +1,62 @@
+"""Runs a command whose output is a secret. Neither its output nor its error output is ever shown."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from collect_node.plugin import Permanent, Retryable
+from plugins.credentials.renewal import Issued
+
+COMMAND_TIMEOUT = 60.0
+"""Seconds."""
+MAX_OUTPUT_BYTES = 1 << 15
+
+
+class SecretCommand(NamedTuple):
+    """`label` names the command in errors. Its `words` are not shown, because they may contain a token."""
+
+    label: str
+    words: Sequence[str]
+    environment: Mapping[str, str]
+
+    def read_output(self) -> str:
+        """Run the command without a shell or a terminal. Returns its output without the final line break.
+
+        Raises Retryable if it fails, and Permanent if it cannot be started.
+        """
+        try:
+            process = subprocess.Popen(  # noqa: S603 -- from node.toml
+                self.words,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        except OSError as error:
+            problem = f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path"
+            raise Permanent(f"{self.label}: {problem}", code="secret-command") from None
+        with process:
+            try:
+                output, _ = process.communicate(timeout=COMMAND_TIMEOUT)
+            except subprocess.TimeoutExpired:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                raise self.build_error(f"has not ended within {COMMAND_TIMEOUT:g} s") from None
+        if process.returncode:
+            raise self.build_error(f"has failed with the exit status {process.returncode}")
+        text = output.decode(errors="replace").rstrip("\r\n")
+        if not text or len(output) > MAX_OUTPUT_BYTES or "\0" in text or "\ufffd" in text:
+            raise self.build_error(f"must print the secret, as 1 to {MAX_OUTPUT_BYTES:,} bytes of UTF-8 text")
+        return text
+
+    def issue_password(self) -> tuple[str, Issued]:
+        password = self.read_output()
+        return password, Issued((password,))
+
+    def build_error(self, problem: str) -> Retryable:
+        remedy = "its output is never shown, so run it yourself as the same user"
+        return Retryable(f"{self.label}: the command {problem}; {remedy}", code="secret-command")
