@@ -392,7 +392,7 @@ _LOGICAL_FLAGS = ("-c", "wal_level=logical", "-c", "max_replication_slots=60", "
 
 @contextlib.contextmanager
 def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -> Iterator[str]:
-    """Yields its URL without a database. The user postgres has no password, and nobody has that of the user locked.
+    """Yields its URL without a database. The user postgres has no password, and the users locked and renewed need one.
 
     The server refuses to run as root, so `folder` must be one that the user postgres can reach. `server`: the path
     of the program, if it is not that of the distribution.
@@ -417,7 +417,7 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
             cwd=folder,
         )
         rules = data / "pg_hba.conf"
-        rules.write_text(f"host all locked 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
+        rules.write_text(f"host all locked,renewed 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
     command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-c", "fsync=off", *flags]
     ready = [str(Path(server).with_name("pg_isready")), "-h", "127.0.0.1", "-p", str(port)]
     with run_server(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):

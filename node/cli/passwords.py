@@ -93,7 +93,10 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         options = _find_s3_options(spec.options.get("s3", {}), needs_keys=not spec.credentials)
         return replace(spec, options={**spec.options, "s3": options})
     if spec.credentials:
-        return spec
+        if match is None or scheme in ("http", "https", *STORE_OPTIONS):
+            return spec
+        completed = complete_connection(replace(spec, credentials=None))  # for the user and the TLS files
+        return replace(completed, password=spec.password or match["password"], credentials=spec.credentials)
     if match is not None and STORE_OPTIONS.get(scheme) == "azure":
         has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
         azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)

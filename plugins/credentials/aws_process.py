@@ -6,6 +6,7 @@ its own. The output is that of a `credential_process` of the AWS CLI, `{}` if th
 """
 
 import json
+import os
 import sys
 from typing import Any
 
@@ -20,12 +21,14 @@ def find_keys(role: str = "", external_id: str = "", session_name: str = "") -> 
     from botocore.session import Session
 
     session = Session()
+    region = os.environ.get("AWS_REGION") or session.get_config_variable("region")
+    session.set_config_variable("region", region or "us-east-1")  # STS needs one, and its keys are valid in others
     retries = {"mode": "standard", "total_max_attempts": 3}
     session.set_default_client_config(Config(connect_timeout=STS_TIMEOUT, read_timeout=STS_TIMEOUT, retries=retries))
     if (credentials := session.get_credentials()) is None:
         return {}
     if role:
-        sts = session.create_client("sts", session.get_config_variable("region") or "us-east-1")
+        sts = session.create_client("sts")
         condition = {"ExternalId": external_id} if external_id else {}
         keys = sts.assume_role(RoleArn=role, RoleSessionName=session_name, **condition)["Credentials"]
         return {**keys, "Expiration": keys["Expiration"].isoformat()}

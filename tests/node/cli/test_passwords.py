@@ -137,5 +137,13 @@ def test_an_aws_key_comes_from_one_place(home: Path, monkeypatch: pytest.MonkeyP
     assert complete("s3://bucket/x").options == {"s3": {"region": "eu-west-1", "access_key": "D", "secret_key": "E"}}
 
 
+def test_a_profile_with_a_role_is_left_to_botocore(home: Path) -> None:
+    write_private(home / ".aws/credentials", "[default]\naws_access_key_id=A\naws_secret_access_key=B\n")
+    spec = ConnectionSpec(url="s3://bucket/x", credentials="lake")
+    assert complete_connection(spec).options == {"s3": {}}
+    write_private(home / ".aws/config", "[default]\nrole_arn = arn:aws:iam::1:role/r\nsource_profile = default\n")
+    assert complete("s3://bucket/x").options == {"s3": {}}
+
+
 def test_there_is_no_prompt_without_a_terminal() -> None:
     assert prompt_password(complete("postgresql://me@db/shop")) is None
