@@ -68,6 +68,7 @@ nav:
           - Query from a warehouse: guides/warehouses.md
       - Topics:
           - Connections: connections.md
+          - Cloud roles and secrets from commands: cloud-roles.md
           - Azure, GCS and SFTP: places.md
           - Several tables in one task: streams.md
           - Change data capture: changes.md
