@@ -513,7 +513,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 PLAIN_SECTIONS: dict[str, type[msgspec.Struct]] = {
     field.name: field.type for field in msgspec.structs.fields(Config) if isinstance(field.type, type)
 }
-SECTIONS = {
+SECTIONS: dict[str, type[msgspec.Struct]] = {
     **PLAIN_SECTIONS,
     "roots.*": RootConfig,
     "credentials.*": CredentialsConfig,

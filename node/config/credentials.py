@@ -28,7 +28,7 @@ class CredentialsConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ()
     role: Annotated[
         str,
-        about('For S3: "host" for the AWS identity of this host, or the ARN of a role that it assumes.', "host"),
+        about('For S3: "host" for the AWS identity of this host, or the ARN of a role that it assumes.'),
         v.make_text_parser(r"(host|arn:[a-z-]+:iam::\w*:role/[!-~]+)?", '"host" or arn:aws:iam::ACCOUNT:role/NAME'),
     ] = ""
     external_id: Annotated[
@@ -68,10 +68,10 @@ def find_credential_conflicts(values: Mapping[str, Any], written: Mapping[str, A
     """Yield a key and a message for each error. `values`: the valid keys. `written`: also the invalid ones."""
     sections = {key.rpartition(".")[0]: key for key in written if key.startswith("credentials.")}
     for section, key in sections.items():
-        has_role = f"{section}.role" in written
-        if has_role == (f"{section}.command" in written) or (has_role and values.get(f"{section}.role") == ""):
+        has_role = f"{section}.role" in written and values.get(f"{section}.role") != ""
+        if has_role == (f"{section}.command" in written):
             yield key, f"needs either {section}.role or {section}.command"
         if f"{section}.connections" not in written:
             yield key, f"needs {section}.connections as well"
-        if values.get(f"{section}.external_id") and values.get(f"{section}.role", "host") == "host":
+        if values.get(f"{section}.external_id") and values.get(f"{section}.role", "") in ("", "host"):
             yield f"{section}.external_id", f"has no effect unless {section}.role is the ARN of a role"

@@ -47,7 +47,7 @@ class Cloud:
         return self._thread.submit(function, *arguments, **named).result()
 
     def run(self, coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
-        return self.call(asyncio.run, coroutine)
+        return self.call(lambda: asyncio.run(coroutine))
 
     def enter(self, stack: contextlib.ExitStack, server: contextlib.AbstractContextManager[Any]) -> None:
         self.call(stack.enter_context, server)

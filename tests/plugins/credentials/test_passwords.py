@@ -65,7 +65,7 @@ async def test_each_new_connection_has_the_present_password(request: pytest.Fixt
 def test_a_copy_runs_the_command_of_its_connection(postgresql: str, tmp_path: Path) -> None:
     def collect(*words: str) -> None:
         environment = os.environ | {"HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path), "PGPASSWORD": "other"}
-        command = [Path(sys.executable).with_name("collect"), *words]
+        command = [str(Path(sys.executable).with_name("collect")), *words]
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
 
