@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from collect_node.plugin import Source
 from gossip.identity import Boot, NodeId
 from node.config.config import Config
 from node.core.machine import Core, CoreConfig
@@ -45,6 +46,7 @@ from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import C, Service, ServiceHost
 from node.services.tasks.roots import inspect_plugin
+from plugins.capabilities import ReadsOffsets
 from plugins.entry_points import read_own_version
 from plugins.net import NetworkRules
 from plugins.registry import Registry
@@ -260,6 +262,7 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
         resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
         captures_changes=lambda name: (source := registry.find_source(name)) is not None and source.captures_changes,
+        reads_offsets=lambda name: issubclass(registry.find_source(name) or Source, ReadsOffsets),
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.batches.take_intact_facts,
         founded=founded,

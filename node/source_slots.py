@@ -1,4 +1,4 @@
-"""Measures or drops the replication slot of a task, or warns that it stays."""
+"""Measures or drops the replication slot of a task, or warns that it stays. Also measures a task's backlog."""
 
 import datetime as dt
 import uuid
@@ -6,7 +6,7 @@ import uuid
 import msgspec
 
 from collect_node.plugin.changes import SlotSize
-from collect_node.schema.spec import Seconds, TaskSpec
+from collect_node.schema.spec import Seconds, StreamSpec, TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
 from node.calls import Call, handles
@@ -15,6 +15,7 @@ from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import LogRetentionJob, SlotJob
+from node.execution.jobs.backlog import BacklogJob
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -51,6 +52,15 @@ class MeasureSlot(Call[SlotSize | None], name="measure-slot"):
     spec: bytes
     owner: str
     slot: str
+
+
+class MeasureBacklog(Call[int], name="measure-backlog"):
+    """A steward -> a node that could run the source: run the job in a worker. Answer: the sum of all streams."""
+
+    task: str
+    tenant: str
+    spec: bytes
+    job: BacklogJob
 
 
 class SourceReleases:
@@ -99,6 +109,12 @@ class SourceReleases:
         call = MeasureSlot(str(task.id), task.tenant, spec, owner, slot)
         return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
+    async def measure_backlog(self, task: LiveTask) -> int:
+        """Have such a node count the unread records of a source that `ReadsOffsets`. Raises NoAnswer and Refused."""
+        node, spec = self._choose_node(task.effective.current)
+        call = MeasureBacklog(str(task.id), task.tenant, spec, BacklogJob.from_task(task))
+        return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+
     async def measure_retention(self, task: Task) -> float | None:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
@@ -111,7 +127,13 @@ class SourceReleases:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
         core = self._host.core
         spec = TaskSpec(
-            source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
+            source=full.source,
+            sink=[],
+            tenant=full.tenant,
+            isolated=full.isolated,
+            placement=full.placement,
+            streams={name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()},
+            combine_streams=full.combine_streams,
         )
         objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
@@ -128,6 +150,15 @@ class SourceReleases:
         if (report := await self._run_job(call, "measure")).state != "done":
             raise build_refusal(503, "no-node", report.error)
         return SlotJob.read_result(report)
+
+    @handles
+    async def _measure_backlog(self, call: MeasureBacklog) -> int:
+        job = Job(
+            key=JobKey(call.task, uuid.uuid4().hex, "backlog"), tenant=call.tenant, spec=call.spec, token=NO_TOKEN
+        )
+        if (report := await self._host.run_in_worker(call.job.to_job(job), RELEASE_TIMEOUT)).state != "done":
+            raise build_refusal(503, "no-node", report.error)
+        return sum(BacklogJob.read_result(report).values())
 
     async def _run_job(self, call: ReleaseSource | MeasureSlot, kind: str) -> JobReport:
         job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)

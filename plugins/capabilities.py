@@ -251,7 +251,27 @@ class OmitsTables(Capability):
         """List the tables that an extension of the database fills itself."""
 
 
+class ReadsOffsets(Capability):
+    """The source is a log of messages. An incremental run reads it from the last offsets to its present end.
+
+    The offsets are the `source_state`, so every stream is incremental, and sinks append unless they have a key. The
+    source must also set `tracks_changes`. `collect copy --follow` repeats runs.
+
+    `gaps`: `plan` may set it to a sentence for each loss that it has found, such as records that expired unread. Every
+    later run warns of them until the user dismisses them. They must not contain values of records.
+    """
+
+    gaps: Sequence[str] = ()
+
+    @abstractmethod
+    async def measure_backlog(self, stream: str, source_state: Mapping[str, Any]) -> int:
+        """Count about how many records a run with this state would read; 0 only if that run would do nothing.
+
+        `stream`: as in `CollectRequest`.
+        """
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
-    ReadsDefinitions, ListsCopies,
+    ReadsDefinitions, ListsCopies, ReadsOffsets,
 )  # fmt: skip

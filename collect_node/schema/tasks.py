@@ -212,6 +212,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `revision`: grows when the task is changed. Send it as If-Match to detect a concurrent change.
     - `steward`: the id of the node that schedules it.
     - `lag_s`: the age of a scheduled task's data, in seconds since its last good run began.
+    - `lag_records`: for a log of messages, about how many are not in the sinks yet. It is measured every ten seconds.
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
     - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
@@ -244,6 +245,7 @@ class Task(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     forecast: Forecast | None = None
     lag_s: float | None = None
+    lag_records: int | None = None
     late_s: float | None = None
     pruned: PrunedRuns | None = None
     last_run: str | None = None

@@ -77,6 +77,7 @@ class Core:
         sharded: Callable[[str], bool],
         resumes: Callable[[str], bool] = lambda _: False,
         captures_changes: Callable[[str], bool] = lambda _: False,
+        reads_offsets: Callable[[str], bool] = lambda _: False,
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
@@ -86,6 +87,8 @@ class Core:
         self.config = config
         self.slot_sizes: dict[TaskId, SlotSize | None] = {}
         """The replication slots of the tasks that this node stewards, as last measured. They are only displayed."""
+        self.backlogs: dict[TaskId, int | None] = {}
+        """The same for the unread records of the tasks that read a log of messages."""
         self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
         sync = SyncSchedule(me, config.far_interval)
@@ -113,6 +116,7 @@ class Core:
             steward_of=self.find_task_steward,
             permits=RunPermits(config.leases.ttl),
         )
+        self.scheduler.reads_offsets = reads_offsets
         self.steward = Steward(
             self.scheduler,
             sharded=sharded,

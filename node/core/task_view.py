@@ -395,6 +395,7 @@ class TaskReader:
             forecast=forecast,
             pruned=self._describe_pruned_runs() if self.facts.summaries else None,
             lag_s=self.live_task.measure_lag(self.wall_ms),
+            lag_records=self.core.backlogs.get(self.id),
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
             changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),

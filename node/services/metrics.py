@@ -140,7 +140,8 @@ def _measure_task(task: Task) -> Iterator[Metric]:
     run = task.run
     yield Metric("collect_task_state", "gauge", "Always 1.", 1, {**labels, "state": task.state})
     values: dict[str, tuple[str, float | None]] = {
-        "lag_seconds": ("Time since the last good run of a scheduled task began.", task.lag_s)
+        "lag_seconds": ("Time since the last good run of a scheduled task began.", task.lag_s),
+        "lag_records": ("Messages of the source that are not in the sinks yet.", task.lag_records),
     }
     if changes := task.changes:
         values |= {

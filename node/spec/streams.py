@@ -20,6 +20,7 @@ from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, T
 from node.spec.addresses import has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
+from plugins.capabilities import ReadsOffsets
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
 from plugins.site_buffer import BUFFER_SINK
@@ -102,7 +103,7 @@ def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:
 def uses_position(spec: TaskSpec, rule: StreamSpec, registry: PluginRegistry) -> bool:
     """Check whether the task wants a stream to continue at the position where its last run ended."""
     source = registry.get_source(spec.source["plugin"])
-    resumes = source.resumes_last_run or source.compares_runs
+    resumes = source.resumes_last_run or source.compares_runs or issubclass(source, ReadsOffsets)
     return resumes and spec.mode == "incremental" and rule.mode not in ("full", "replace")
 
 
@@ -148,7 +149,8 @@ def choose_stream_settings(
     """
     rule = merge_stream_rules(spec, name)
     warnings = []
-    compares = registry.get_source(spec.source["plugin"]).compares_runs
+    source = registry.get_source(spec.source["plugin"])
+    compares = source.compares_runs
     field = _POSITION if (name or compares) and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
     if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
         if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
@@ -161,7 +163,8 @@ def choose_stream_settings(
     key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
     tables = [(registry.get_sink_traits(table), table) for table in spec.sink]
     keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
-    modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
+    rereads = bool(field) and not issubclass(source, ReadsOffsets)
+    modes = [_choose_sink_mode(sink, table, rule, incremental=rereads) for sink, table in tables]
     if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
         if required and (rule.mode == "upsert" or not name):

@@ -9,6 +9,11 @@
     topics       creates the topics of the sink, and finds out which messages they accept
     transactions commits messages together with their position, and fences other writers
     state        keeps the positions and the history of tasks in a compacted topic
+    source       plans runs, turns messages into batches, and shows its offsets as those of a consumer group
+    offsets      decides which offsets a run reads, finds gaps, and divides the partitions among shards
+    reader       reads the committed messages between two sets of offsets
+    decoding     turns the values of messages into records
+    metadata     adds the key, the offset and other properties of messages to their records
 
 May import the modules directly below `plugins`. The driver is in the extra `kafka`. It is imported when a plugin
 connects.

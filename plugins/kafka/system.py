@@ -6,10 +6,12 @@ SYSTEM = System(
     title="Kafka",
     ports={"kafka": 9092, "kafkas": 9093},
     sink="kafka",
+    source="kafka",
     table_option="topic",
     path_names_table=True,
     path_title="Topic",
     password_variable="KAFKA_PASSWORD",
+    source_summary="The messages of topics, exactly once",
     icon="queue",
     colour="grey",
 )

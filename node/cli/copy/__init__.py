@@ -9,6 +9,8 @@ files         local files: standard input and output, and the single file that a
 workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
+follower      `--follow` for a source of changes
+repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure
 functions     the Python functions of a copy

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from msgspec.structs import replace
 
+from collect_node.plugin import Source
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
@@ -28,12 +29,15 @@ from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
+from plugins.capabilities import ReadsOffsets
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
 from plugins.table_names import ALL_SCHEMAS, qualify_name
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
+FOLLOW_SCHEDULE = "every 10s"
+"""How a mesh follows a source that `ReadsOffsets`, for `--save`."""
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
 _KEY_PART = re.compile(r'(?:^|\.)(?:"([^"]+)"(?=\.|$)|([^.]*))')
 """A part of the key of `--set`. As in TOML, a part with a dot is in quotes: `streams."sales.notes".key`."""
@@ -150,7 +154,10 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     stem = _name_source(connections["source"].url)
     name = re.sub(r"[^a-z0-9]+", "-", stem.lower())[:63].strip("-") or "copy"
     task: Table = {"name": name, "source": source, "sink": sink}
-    if arguments.follow or arguments.keep_slot:
+    reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
+    if reads_offsets:
+        _choose_offset_mode(task, arguments, address=connections["sink"].url)
+    elif arguments.follow or arguments.keep_slot:
         _check_follow(task, arguments, address=connections["sink"].url)
     if (
         source["plugin"] == CALLER
@@ -171,7 +178,7 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
     if arguments.incremental:
         task |= {"mode": "incremental", "incremental": {"field": arguments.incremental}}
-    if arguments.follow:
+    if arguments.follow and not reads_offsets:
         _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
@@ -248,13 +255,31 @@ def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> Non
             f"--follow needs a source with a log of changes ({titles}); for other sources, repeat a copy with "
             "--incremental"
         )
-    if address == addresses.STANDARD_STREAM and task["sink"]["plugin"] != "jsonl":
-        raise UsageError("with --follow, standard output takes only JSON Lines; leave out --format")
-    if task["sink"]["plugin"] in FILE_PLUGINS and addresses.split_suffix(address)[0]:
-        raise UsageError("--follow adds a file for the changes of every few seconds; name a folder, such as lake/")
+    _check_endless_output(task["sink"], address)
     for option in ("query", "incremental", "key"):
         if getattr(arguments, option):
             raise UsageError(f"--follow copies every change of whole tables, by their own keys; leave out --{option}")
+
+
+def _check_endless_output(sink: Table, address: str) -> None:
+    if address == addresses.STANDARD_STREAM and sink["plugin"] != "jsonl":
+        raise UsageError("with --follow, standard output takes only JSON Lines; leave out --format")
+    if sink["plugin"] in FILE_PLUGINS and addresses.split_suffix(address)[0]:
+        raise UsageError("--follow adds a file for the changes of every few seconds; name a folder, such as lake/")
+
+
+def _choose_offset_mode(task: Table, arguments: CopyArguments, *, address: str) -> None:
+    """Let each call add the new messages, unless it only shows some. Raises UsageError."""
+    for option in ("incremental", "keep_slot"):
+        if getattr(arguments, option):
+            flag = option.replace("_", "-")
+            raise UsageError(f"each call continues at the offsets where the last one ended; leave out --{flag}")
+    if arguments.follow:
+        _check_endless_output(task["sink"], address)
+        task["schedule"] = FOLLOW_SCHEDULE
+    is_shown = address == addresses.STANDARD_STREAM or task["sink"]["plugin"] == CALLER or arguments.limit
+    if arguments.follow or not is_shown:
+        task["mode"] = "incremental"
 
 
 def _follow_source(task: Table, *, keep_slot: bool) -> None:

@@ -39,7 +39,7 @@ def copy_data(
     settings: Annotated[
         RepeatedOption, Parameter(name="--set", help="Any key of a task file, such as 'source.delimiter=;'.")
     ] = (),
-    follow: Annotated[Flag, Parameter(help="Keep applying the changes of a database, until Ctrl-C.")] = False,
+    follow: Annotated[Flag, Parameter(help="Keep copying new changes or messages, until Ctrl-C.")] = False,
     keep_slot: Annotated[Flag, Parameter(help="With --follow: keep the replication slot for the next call.")] = False,
     full_refresh: Annotated[Flag, Parameter(help="Start from the beginning, and replace the earlier copy.")] = False,
     stream: Annotated[RepeatedOption, Parameter(help="With --follow --full-refresh: load only this table again.")] = (),

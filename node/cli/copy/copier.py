@@ -48,7 +48,7 @@ from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
-from plugins.capabilities import ReadsDefinitions
+from plugins.capabilities import ReadsDefinitions, ReadsOffsets
 from plugins.registry import Registry
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
@@ -103,6 +103,7 @@ class Copier:
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
         self._is_replayable = source.replayable
+        self._reads_offsets = issubclass(source, ReadsOffsets) and self._is_incremental
         self._compares_runs = source.compares_runs and job.spool is None
         self._hides_fields = any(
             plugin.describe_names(bound).hides
@@ -260,6 +261,7 @@ class Copier:
         if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
+            self.result.resumed = self._reads_offsets and task.state == "failed"  # the node continues that run
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
         elif self._compares_runs and task.state in TERMINAL and not _can_continue(reader):
             await self._start_run()

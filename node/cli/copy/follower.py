@@ -36,11 +36,42 @@ UNKNOWN_SLOT_WARNING = (
 )
 
 
-class FollowDisplay(ProgressBars):
+class StatusDisplay(ProgressBars):
     """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date.
 
-    `continues`: an earlier call has finished the first load. `translate`: rewrites a message before the usual rules.
+    `translate`: rewrites a message before the usual rules.
     """
+
+    def __init__(self, *, is_terminal: bool, translate: Callable[[str], str] = str) -> None:
+        super().__init__((), is_shown=False)
+        self._is_terminal = is_terminal
+        self._translate = translate
+        self._status_at = time.monotonic()
+        self._retried = ""
+
+    def __exit__(self, *_: object) -> None:
+        self.print_status("")
+
+    def print_event(self, text: str) -> None:
+        print("\r\x1b[K" * self._is_terminal + translate_message(self._translate(text)), file=sys.stderr, flush=True)
+
+    def print_retry(self, error: str) -> None:
+        """Print an error after which the copy is trying again, unless it is the last one. "": there is none now."""
+        if error and error != self._retried:
+            self.print_event(f"retrying: {error}")
+        self._retried = error
+
+    def print_status(self, text: str) -> None:
+        if self._is_terminal:
+            with contextlib.suppress(OSError):  # the terminal has been closed
+                print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+        elif text and time.monotonic() - self._status_at >= STATUS_SECONDS:
+            self._status_at = time.monotonic()
+            self.print_event(text)
+
+
+class FollowDisplay(StatusDisplay):
+    """Shows the loads and the lag of a change stream. `continues`: an earlier call has finished the first load."""
 
     def __init__(
         self,
@@ -52,49 +83,40 @@ class FollowDisplay(ProgressBars):
         continues: bool,
         translate: Callable[[str], str],
     ) -> None:
-        super().__init__((), is_shown=False)
+        super().__init__(is_terminal=is_terminal, translate=translate)
         self._node = node
-        self._is_terminal = is_terminal
         self._format_drop = format_drop
         self._continues = continues
-        self._translate = translate
         self._stopped = set[str]()
         self._deliver_files = deliver_files
         self._started = time.time()
-        self._status_at = time.monotonic()
         self._alerts = 0
-        self._retried = ""
         self._loading = set[str]()
         self.position = ChangePosition(log=None)
         self.loaded: int | None = None
         """The records that the run had written when this call began to follow."""
         self.slot_warning = ""
 
-    def __exit__(self, *_: object) -> None:
-        self._print_status("")
-
     def update(self, task: Task, retried: str) -> None:
         self._deliver_files()
         written = task.run.records.written if task.run else 0
         for text in self._node.alerts[self._alerts :]:
             self.print_event(f"warning: {text}")
-        if retried and retried != self._retried:
-            self.print_event(f"retrying: {retried}")
+        self.print_retry(retried)
         self._alerts = len(self._node.alerts)
-        self._retried = retried
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
             self._warn_about_slot(position)
             if position.at >= self._started:
                 self.position = position
                 self._report_loads(written)
         if self.loaded is None:
-            self._print_status(f"Loading: {written:,} rows")
+            self.print_status(f"Loading: {written:,} rows")
         else:
             age = time.time() - self.position.at
             lag = self.position.lag + (age if age > STALE_SECONDS or retried else 0)
             counts = {"loading": len(self._loading), "stopped": len(self._stopped)}
             notes = "".join(f", {count} {word}" for word, count in counts.items() if count)
-            self._print_status(f"Following: {written - self.loaded:,} changes, lag {lag:.1f} s{notes}")
+            self.print_status(f"Following: {written - self.loaded:,} changes, lag {lag:.1f} s{notes}")
 
     def _warn_about_slot(self, position: ChangePosition) -> None:
         if self._format_drop and not self.slot_warning and (slot := position.origin.get("slot")):
@@ -124,17 +146,6 @@ class FollowDisplay(ProgressBars):
             self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
         self._loading = loading
         self._stopped = stopped
-
-    def print_event(self, text: str) -> None:
-        print("\r\x1b[K" * self._is_terminal + translate_message(self._translate(text)), file=sys.stderr, flush=True)
-
-    def _print_status(self, text: str) -> None:
-        if self._is_terminal:
-            with contextlib.suppress(OSError):  # the terminal has been closed
-                print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
-        elif text and time.monotonic() - self._status_at >= STATUS_SECONDS:
-            self._status_at = time.monotonic()
-            self.print_event(text)
 
 
 class Follower(Copier):

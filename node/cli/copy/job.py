@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.plugin import Source
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
@@ -36,6 +37,7 @@ from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, name_stream_folder
 from node.systems import find_table_option
 from plugins.caller import CALLER
+from plugins.capabilities import ReadsOffsets
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 from plugins.table_names import ALL_SCHEMAS
@@ -120,12 +122,13 @@ def prepare_jobs(
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
-    is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not _continues_output(table))
+    continues = _continues_output(table, registry)
+    is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
     folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
     if piped and isinstance(source, dict):
         source["path"] = files.to_node_path(piped)
     for sink in printed:
-        _redirect_output(table, sink, folder / "output")
+        _redirect_output(table, sink, folder / "output", continues=continues)
     for section in (source, *sinks):
         if isinstance(section, dict) and section.get("plugin") == CALLER:
             section["folder"] = str(scratch)
@@ -248,19 +251,22 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     return files.to_node_path(files.locate_work_file(path) if is_single else path)
 
 
-def _continues_output(table: Table) -> bool:
+def _continues_output(table: Table, registry: Registry) -> bool:
     """Check whether each call adds to the output of the one before: it has a cursor, or follows a log without end."""
     source = table.get("source")
-    return "incremental" in table or (isinstance(source, dict) and _follows_log(source))
+    if not isinstance(source, dict):
+        return False
+    reads_offsets = issubclass(registry.find_source(str(source.get("plugin"))) or Source, ReadsOffsets)
+    return "incremental" in table or _follows_log(source) or (reads_offsets and table.get("mode") == "incremental")
 
 
 def _follows_log(source: Table) -> bool:
     return str(source.get("plugin")).endswith("-changes") and source.get("idle_timeout") == "never"
 
 
-def _redirect_output(table: Table, sink: Table, spool: Path) -> None:
+def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool) -> None:
     """Let the sink write into the spool, which is printed when the run has succeeded."""
-    if not _continues_output(table):
+    if not continues:
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
     elif sink["plugin"] == "jsonl":
         sink["path"] = files.to_node_path(spool)

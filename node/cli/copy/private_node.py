@@ -26,6 +26,7 @@ from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
+from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.omissions import OmissionsJob
 from node.execution.jobs.small_streams import GROUP_EVENT
@@ -191,9 +192,9 @@ class PrivateNode(LocalNode):
     def open_task(self) -> TaskReader:
         return self._store.open_task(self._task_id)
 
-    async def inspect_task(self, call: InspectJob | OmissionsJob) -> JobReport:
+    async def inspect_task(self, call: InspectJob | OmissionsJob | BacklogJob) -> JobReport:
         """Run the job in a worker. A later run then finds that worker with its plugins loaded."""
-        kind = "inspect" if isinstance(call, InspectJob) else "omissions"
+        kind = {InspectJob: "inspect", OmissionsJob: "omissions", BacklogJob: "backlog"}[type(call)]
         job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, kind))
         return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 

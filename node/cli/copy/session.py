@@ -187,7 +187,7 @@ def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         draft = build_task(arguments, connections, registry)
         try:
             jobs = prepare_jobs(draft, registry, scratch, piped=piped, channel=arguments.channel)
-            return _run_jobs(jobs, registry, options, result)
+            return _run_jobs(jobs, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
             role = "sink" if str(error).startswith("sink") else "source"
             if error.reason != "credentials":
@@ -237,7 +237,9 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         raise CopyFailed("\n".join(map(str, failures)), failures[0].reason, failures[0].code)
 
 
-def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, result: CopyResult) -> None:
+def _run_jobs(
+    jobs: list[CopyJob], registry: Registry, options: CopyOptions, result: CopyResult, *, is_endless: bool = False
+) -> None:
     for job in jobs:
         follows = registry.get_source(job.task.spec.source["plugin"]).captures_changes
         if options.streams and not follows:
@@ -255,6 +257,10 @@ def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, res
                 from node.cli.copy.follower import Follower
 
                 copier = Follower
+            elif is_endless:
+                from node.cli.copy.repeater import Repeater
+
+                copier = Repeater
             uvloop.run(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
 
 

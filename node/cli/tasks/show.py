@@ -456,6 +456,8 @@ def _describe_forecast(task: Task) -> dict[str, str | None]:
     """Say whether the task is on time, and what its earlier runs predict."""
     times = {"lag": task.lag_s, "late by": task.late_s}
     delays = {name: format_duration(seconds) if seconds else None for name, seconds in times.items()}
+    if task.lag_records is not None:
+        delays["lag"] = ", ".join(filter(None, (delays["lag"], format_count(task.lag_records, "record"))))
     if (forecast := task.forecast) is None:
         return delays
     return delays | {

@@ -20,6 +20,7 @@ AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Job.passed`."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
+    "backlog",
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"

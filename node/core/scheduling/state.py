@@ -58,6 +58,8 @@ class SchedulerState:
         self.catch_up = CatchUpTracker(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
+        self.reads_offsets: Callable[[str], bool] = lambda _: False
+        """Tells whether the source with this name `ReadsOffsets`."""
         self.mesh_id = ""
         """Tells this mesh's submits from those of another mesh with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS

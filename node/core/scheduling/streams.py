@@ -221,7 +221,7 @@ class RunStreams:
         """Return the cursor that the stream has once this run is published."""
         plan = self.plans[name]
         if plan.since is not None and not plan.cursor_field:
-            return self._readers[name][0].position
+            return next((shard.position for shard in self._readers[name]), None)
         highest = (shard.max_cursor for shard in self._readers[name])
         return None if plan.since is None else advance_cursor(plan.cursor, highest)
 

@@ -5,6 +5,7 @@
     trial              reads the first records of a source, without a sink
     inspection         looks at the streams of a source and at their destinations, before a copy
     omissions          finds the tables, views, indexes and types that a copy lacks
+    backlog            counts the unread records of a log of messages
     stale_copies       finds the copies of tables that the source has dropped
     diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
     diff_subject, diff_rows, diff_recheck

@@ -5,7 +5,8 @@ Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publ
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
 they lack. "receive" stores what a site delivers, "serve" runs a sink for a job on another node, and "serve-source"
-reads the source of a site for a comparison. These belong to no run; see `job_calls`.
+reads the source of a site for a comparison. "backlog" counts the unread records of a log of messages. These belong to
+no run; see `job_calls`.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -46,6 +47,7 @@ from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
+from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import TaskInspector
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
@@ -176,6 +178,9 @@ class JobRun:
                     self._step = inspector.step
             case "omissions":
                 return _describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
+            case "backlog":
+                self._step = f"source {self.plugins.source}"
+                return _describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
             case "receive":
                 from node.execution.jobs.receiver import DeliveryReceiver
 

@@ -39,12 +39,12 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
-from node.execution.pipeline.rewinds import check_rewind
+from node.execution.pipeline.rewinds import check_gaps, check_rewind
 from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences, ReadsSmallStreams, References
+from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
 from plugins.option_decoding import find_nearest_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
@@ -286,6 +286,8 @@ class RunPlanner:
         check_plan_size(shards)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
         state = {**source.source_state, **check_rewind(plugins, source.highest_cursor, self._plugins.warn)}
+        if isinstance(source, ReadsOffsets):
+            state |= check_gaps(plugins, source.gaps, self._plugins.warn)
         return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager
@@ -419,7 +421,7 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
-    has_cursor |= source.compares_runs
+    has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
     stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
     reset = max(
         (requested for pattern, requested in job.stream_resets.items() if streams.matches_stream(pattern, name)),

@@ -5,11 +5,13 @@ deleted, so it is a warning that the user can dismiss. The warning ends when the
 a run has seen it rise below the cursor: those rows are missing for good.
 
 The text has no values of records, so a site may pass it on.
+
+A source that `ReadsOffsets` finds its gaps itself. Their warnings last and are dismissed in the same way.
 """
 
 import hashlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -20,6 +22,9 @@ from node.execution.host.plugins import JobPlugins
 
 STATE_KEY = "\nrewind"
 """In the source state, beside the keys of the source."""
+GAPS_KEY = "\ngaps"
+MAX_GAPS = 5
+"""Only the latest gaps are kept. A task that stays behind the retention of its source finds one in every run."""
 KIND = "rewind"
 """Begins the id of each warning. In `expect.dismiss`, it stands for all of them."""
 WARNING = re.compile(r"the source went back( in (?P<stream>.*))?: [^;]*; to dismiss [^;]*;")
@@ -43,12 +48,30 @@ def check_rewind(plugins: JobPlugins, highest: Any, warn: Callable[[str], None])
     rewind = _find_rewind(plugins.job.cursor, highest, last, plugins.stream_name)
     if rewind is not None:
         name = _name_warning(rewind, plugins.stream_name)
-        dismiss = plugins.spec.expect.dismiss
-        if {KIND, name} & {rewind.dismissed, *([dismiss] if isinstance(dismiss, str) else dismiss)}:
+        if {KIND, name} & {rewind.dismissed, *_list_dismissed(plugins)}:
             rewind = replace(rewind, dismissed=name)
         else:
             warn(_format_warning(plugins, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
+
+
+def check_gaps(plugins: JobPlugins, found: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
+    """Warn of the `ReadsOffsets.gaps` of this plan and of earlier ones, and return what to add to the source state."""
+    last = plugins.job.notes.get(GAPS_KEY) or []
+    gaps = []
+    for gap in [*dict.fromkeys([*last, *found])][-MAX_GAPS:]:
+        name = _name_identity(gap)
+        if {KIND, name}.isdisjoint(_list_dismissed(plugins)):
+            gaps.append(gap)
+            warn(f'{gap}; to dismiss this, set expect.dismiss = "{name}"')
+        elif gap not in last:  # nobody has seen it yet
+            warn(gap)
+    return {} if gaps == last else {GAPS_KEY: gaps}
+
+
+def _list_dismissed(plugins: JobPlugins) -> list[str]:
+    dismiss = plugins.spec.expect.dismiss
+    return [dismiss] if isinstance(dismiss, str) else dismiss
 
 
 def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
@@ -67,8 +90,11 @@ def _is_below(value: Any, limit: Any) -> bool:
 
 
 def _name_warning(rewind: Rewind, stream: str) -> str:
-    identity = msgspec.json.encode([stream, rewind.cursor, rewind.has_missed])
-    return f"{KIND}-{hashlib.blake2b(identity, digest_size=3).hexdigest()}"
+    return _name_identity([stream, rewind.cursor, rewind.has_missed])
+
+
+def _name_identity(identity: Any) -> str:
+    return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(identity), digest_size=3).hexdigest()}"
 
 
 def _format_warning(plugins: JobPlugins, rewind: Rewind, name: str) -> str:

@@ -15,6 +15,7 @@ from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
 from node.problems import Refused
 from node.service import ServiceHost
+from node.services.alerts.backlogs import BacklogWatcher
 from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.raised import PluginAlerts
@@ -50,6 +51,7 @@ class SymptomScanner:
         self.raised = PluginAlerts(host)
         self.stalls = StallDetector(host)
         self.changes = ChangeWatcher(host)
+        self.backlogs = BacklogWatcher(host, self.changes.open_task)
         self.groups: list[AlertGroup] | None = None
         self.notices: list[AlertGroup] = []
         self.checked = CheckedTasks()
@@ -133,6 +135,7 @@ class SymptomScanner:
                 yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
                 self.changes.watch_task(task)
+                self.backlogs.watch_task(task)
                 checked.note_task(task, read_wall_ms())
             yield from self._scan_ended_tasks(ledger, frozenset(live))
             checked.compared |= self._ended[slot][2].compared
@@ -176,6 +179,7 @@ class SymptomScanner:
                     live_task = TaskReader(self._core, task_id, read_wall_ms(), holder).live_task
                     symptoms += find_dead_letters(live_task)
                     self.changes.watch_task(live_task)
+                    self.backlogs.watch_task(live_task)
                     symptoms += find_symptoms(live_task, {}, now_ms=read_wall_ms(), linger=0) if is_recent else ()
                     if is_recent:
                         checked.note_task(live_task, read_wall_ms())

@@ -84,6 +84,7 @@ class AlertService(Service):
                 self._repeat_step(lambda: self._scan.scan_symptoms(self._store.list_active_silences())),
                 self._repeat_step(self._steward.run_round),
                 self._scan.changes.run(),
+                self._scan.backlogs.run(),
             )
         finally:
             for task in self._steward.sending.values():

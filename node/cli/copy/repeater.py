@@ -1,0 +1,105 @@
+"""`collect copy --follow` for a source that `ReadsOffsets`: starts a run whenever the source has new records."""
+
+import asyncio
+import sys
+import time
+
+from collect_node.schema.tasks import Task
+from node.cli.copy.arguments import FILE_PLUGINS
+from node.cli.copy.copier import TEMPORARY_CODES, Copier
+from node.cli.copy.follower import StatusDisplay
+from node.cli.copy.messages import CopyFailed
+from node.cli.copy.report import ProgressBars
+from node.execution.jobs.backlog import BacklogJob
+from node.execution.jobs.inspection import InspectJob
+from node.spec.addresses import LAKE_FORMATS
+
+POLL_SECONDS = 1.0
+"""The time between two questions to the source."""
+FILE_SECONDS = 5.0
+"""The shortest time between two runs that each add a file."""
+FAILURE_SECONDS = 15.0
+"""The time until a run that has failed, or one of whose streams has, is repeated."""
+MAX_WARNINGS = 100
+
+
+class RepeatDisplay(StatusDisplay):
+    def update(self, task: Task, retried: str) -> None:  # noqa: ARG002 -- the parent's
+        self.print_retry(retried)
+
+
+class Repeater(Copier):
+    """A signal after the first run is the normal end. The next call continues a run that it has interrupted."""
+
+    _display: RepeatDisplay | None = None
+    _printed: frozenset[str] = frozenset()
+
+    async def copy(self) -> None:
+        try:
+            await super().copy()
+        except asyncio.CancelledError:
+            if self._display is None:
+                raise
+
+    async def _copy_streams(self) -> None:
+        await super()._copy_streams()
+        is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
+        with RepeatDisplay(is_terminal=is_terminal) as self._display:
+            self._print_problems(self._display)
+            self._display.print_event(f"Caught up: {self.result.rows:,} rows. Following; press Ctrl-C to stop.")
+            while True:
+                await self._follow_source(self._display)
+
+    async def _follow_source(self, display: RepeatDisplay) -> None:
+        """Copy the new records if there are any, and wait. Raises CopyFailed unless an error may go away."""
+        started = time.monotonic()
+        pause = POLL_SECONDS
+        try:
+            backlog = await self._measure_backlog()
+            display.print_status(f"Following: {self.result.rows:,} rows, lag {sum(backlog.values()):,} records")
+            if backlog:
+                pause = FAILURE_SECONDS
+                await self._copy_backlog(backlog)
+                pause = self._choose_pause()
+            display.print_retry("")
+        except CopyFailed as error:
+            if not error.reason.startswith(TEMPORARY_CODES):
+                raise
+            display.print_retry(str(error))
+        self._print_problems(display)
+        await asyncio.sleep(max(0.0, started + pause - time.monotonic()))
+
+    async def _measure_backlog(self) -> dict[str, int]:
+        report = await self._node.inspect_task(BacklogJob.from_task(self._node.open_task().live_task))
+        if report.state != "done":
+            raise CopyFailed(report.error, report.code)
+        return BacklogJob.read_result(report)
+
+    async def _copy_backlog(self, backlog: dict[str, int]) -> None:
+        if backlog.keys() - {stream.name for stream in self._streams}:  # a new stream may meet somebody else's table
+            self._streams = await self._inspect_task(InspectJob())
+            self._refuse_own_tables()
+            self._confirm_losses(replaces=False)
+        await self._start_run()
+        self._finish_run(*await self._wait_for_run())
+
+    def _choose_pause(self) -> float:
+        if any(table.error for table in self.result.tables):
+            return FAILURE_SECONDS
+        sinks = {sink["plugin"] for sink in self._job.task.spec.sink}
+        return FILE_SECONDS if sinks & {*FILE_PLUGINS, *LAKE_FORMATS} and not self._job.spool else POLL_SECONDS
+
+    def _print_problems(self, display: RepeatDisplay) -> None:
+        """Print each warning and each error of a stream once. The summary keeps only the latest warnings."""
+        self.result.warnings = [*dict.fromkeys(self.result.warnings)][-MAX_WARNINGS:]
+        lines = [f"warning: {text}" for text in self.result.warnings]
+        lines += [
+            f"{table.name} has failed, and is tried again: {table.error}" for table in self.result.tables if table.error
+        ]
+        for line in lines:
+            if line not in self._printed:
+                display.print_event(line)
+        self._printed = frozenset(lines)
+
+    def _create_display(self) -> ProgressBars:
+        return self._display or super()._create_display()

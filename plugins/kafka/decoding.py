@@ -1,0 +1,63 @@
+"""Turns the values of messages into records.
+
+A batch of JSON objects that have the same fields is decoded at once into an Arrow table. Any doubt sends the batch down
+the slower path, which decodes one message at a time.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from collect_node.plugin import Columns, Field, Record, Rejected, Schema
+from collect_node.plugin.values import infer_type
+from plugins.messages import decode_message
+
+MAX_FIELDS = 1000
+"""With more fields in a sample, the names are probably data, and no schema is inferred."""
+
+
+class Decoded(NamedTuple):
+    """`rejected`: the index of each unreadable value -> why. `records` has the other values, in order."""
+
+    records: Sequence[Record]
+    rejected: Mapping[int, Rejected]
+    schema: Schema
+
+
+class MessageDecoder:
+    """`schema`: the types that the plan has inferred. `accepts_columns`: as in `CollectContext`."""
+
+    def __init__(self, message_format: str, schema: Schema, *, accepts_columns: bool) -> None:
+        self._format = message_format
+        self._schema = schema
+        self._builds_columns = accepts_columns and message_format == "json" and bool(schema.fields)
+
+    async def decode(self, values: Sequence[bytes]) -> Decoded:
+        if values and self._builds_columns and (columns := self._decode_columns(values)) is not None:
+            return Decoded(columns, {}, self._schema)
+        items = [decode_message(value, self._format) for value in values]
+        rejected = {index: item for index, item in enumerate(items) if isinstance(item, Rejected)}
+        return Decoded([item for item in items if not isinstance(item, Rejected)], rejected, self._schema)
+
+    def _decode_columns(self, values: Sequence[bytes]) -> Columns | None:
+        """Expect the fields of the first message in all messages."""
+        from plugins.files.formats.jsonl_columns import parse_records
+
+        first = decode_message(values[0], self._format)
+        if isinstance(first, Rejected) or not first or not first.keys() <= self._schema.index_fields().keys():
+            return None
+        block = b"\n".join(values)
+        if not block.count(b"\n") == block.count(b"}\n{") == len(values) - 1:  # then no record spans two messages
+            return None
+        table = parse_records(block, tuple(field for field in self._schema.fields if field.name in first), {})
+        return Columns(table) if table is not None and len(table) == len(values) else None
+
+
+def infer_schema(records: Sequence[Record]) -> Schema:
+    """Infer the types of a sample, so that all shards of a run give the same ones."""
+    columns: dict[str, list[object]] = {}
+    for record in records:
+        for name, value in record.items():
+            columns.setdefault(name, []).append(value)
+    if len(columns) > MAX_FIELDS:
+        return Schema()
+    return Schema(tuple(Field(name, infer_type(values), inferred=True) for name, values in columns.items()))

@@ -1,0 +1,91 @@
+"""Adds the key, the offset and other properties of messages to their records, as the option `metadata` asks."""
+
+import base64
+import datetime as dt
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Columns, Field, PluginContext, Record, Schema, Type, types
+
+if TYPE_CHECKING:
+    from confluent_kafka import Message
+
+Property = Literal["headers", "key", "offset", "partition", "timestamp", "topic"]
+_TYPES = {
+    "headers": types.JSON,
+    "key": types.TEXT,
+    "offset": types.INT64,
+    "partition": types.INT64,
+    "timestamp": Type("timestamp"),
+    "topic": types.TEXT,
+}
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MAX_TIMESTAMP = 253_402_300_799_999
+"""The last millisecond of the year 9999. Some producers send microseconds by mistake."""
+
+
+class MetadataFields:
+    """`fields`: the name of each field -> the property that fills it."""
+
+    def __init__(self, fields: Mapping[str, Property], context: PluginContext) -> None:
+        self._fields = fields
+        self._context = context
+
+    def extend_schema(self, schema: Schema) -> Schema:
+        own = {name: Field(name, _TYPES[source]) for name, source in self._fields.items()}
+        return replace(schema, fields=tuple((schema.index_fields() | own).values()))
+
+    def extend_records(self, records: Sequence[Record], messages: "Sequence[Message]") -> Sequence[Record]:
+        """Return the records with the fields. A value that a record has under such a name is counted as changed."""
+        columns = {name: self._list_values(name, messages) for name in self._fields}
+        if isinstance(records, Columns) and "headers" not in self._fields.values():
+            import pyarrow as pa
+
+            from collect_node.plugin.arrow import to_arrow_type
+
+            table = records.table
+            if columns.keys().isdisjoint(table.column_names):
+                for name, values in columns.items():
+                    table = table.append_column(name, pa.array(values, to_arrow_type(_TYPES[self._fields[name]])))
+                return Columns(table)
+        records = [*records]
+        for name, values in columns.items():
+            if replaced := sum(name in record for record in records):
+                self._context.count_changed_values(name, "metadata has replaced a field of that name", replaced)
+            for record, value in zip(records, values, strict=True):
+                record[name] = value
+        return records
+
+    def _list_values(self, name: str, messages: "Sequence[Message]") -> list[Any]:
+        getters: dict[str, Callable[[Message], Any]] = {
+            "headers": lambda message: self._decode_headers(name, message),
+            "key": lambda message: self._decode_text(name, message.key()),
+            "offset": lambda message: message.offset(),
+            "partition": lambda message: message.partition(),
+            "timestamp": lambda message: self._decode_time(name, message.timestamp()[1]),
+            "topic": lambda message: message.topic(),
+        }
+        return [*map(getters[self._fields[name]], messages)]
+
+    def _decode_headers(self, name: str, message: "Message") -> list[dict[str, str | None]]:
+        """Kafka allows several headers with one key, so they are a list."""
+        headers: Any = message.headers() or ()
+        return [{"key": key, "value": self._decode_text(name, value)} for key, value in headers]
+
+    def _decode_text(self, name: str, value: bytes | None) -> str | None:
+        if value is None:
+            return None
+        try:
+            if b"\0" not in value:  # as in a binary integer, which may happen to be valid UTF-8
+                return value.decode()
+        except UnicodeDecodeError:
+            pass
+        self._context.count_changed_values(name, "bytes that are not text were stored in Base64", 1)
+        return base64.b64encode(value).decode()
+
+    def _decode_time(self, name: str, milliseconds: int) -> dt.datetime | None:
+        if milliseconds > _MAX_TIMESTAMP:
+            self._context.count_changed_values(name, "a time after the year 9999 was stored as null", 1)
+        return _EPOCH + dt.timedelta(milliseconds=milliseconds) if 0 <= milliseconds <= _MAX_TIMESTAMP else None
