@@ -112,6 +112,7 @@ nav:
           - ClickHouse: plugins/clickhouse.md
           - MongoDB: plugins/mongodb.md
           - Redis: plugins/redis.md
+          - Read from Kafka: plugins/kafka.md
           - Write to Kafka: plugins/kafka-sink.md
           - RabbitMQ: plugins/rabbitmq.md
           - Web sites and feeds: plugins/web.md

@@ -5,8 +5,8 @@ from collect_node.plugin import System
 SYSTEM = System(
     title="Kafka",
     ports={"kafka": 9092, "kafkas": 9093},
-    sink="kafka",
     source="kafka",
+    sink="kafka",
     table_option="topic",
     path_names_table=True,
     path_title="Topic",

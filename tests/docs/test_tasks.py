@@ -17,6 +17,7 @@ from tests.docs.tasks import (
     TASKS,
     WITH_CLICKHOUSE,
     WITH_CONNECTORS,
+    WITH_KAFKA,
     WITH_SERVERS,
     backup_drill_succeeds,
     run_tasks,
@@ -76,7 +77,7 @@ async def test_the_example_tasks_for_files_and_the_web_collect_records(tmp_path:
     page = DOCS / "plugins" / "python.md"
     mesh.config.write_text(mesh.config.read_text() + read_node_configs(page)[0])
     mesh.config.with_name("transforms.py").write_text(read_blocks(page, "python")[0])
-    await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS - WITH_CLICKHOUSE, {})
+    await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS - WITH_CLICKHOUSE - WITH_KAFKA, {})
 
 
 async def test_the_example_tasks_for_servers_collect_records(

@@ -48,13 +48,15 @@ def wait_for(condition: Callable[[], object]) -> None:
 
 
 @contextlib.contextmanager
-def follow_source(*arguments: str, code: int = 0, stop: int = signal.SIGINT) -> Iterator[None]:
+def follow_source(
+    *arguments: str, code: int = 0, stop: int = signal.SIGINT, ready: str = "Following changes"
+) -> Iterator[None]:
     """Run the block once the tables are loaded. Then press Ctrl-C, which a terminal sends to the whole group."""
     with LOG.open("w") as log, OUTPUT.open("w") as output:
         command = [*COMMAND, *arguments, "--follow"]
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True)
     try:
-        wait_for(lambda: "Following changes" in LOG.read_text() or child.poll() is not None)
+        wait_for(lambda: ready in LOG.read_text() or child.poll() is not None)
         assert child.poll() is None, LOG.read_text()
         yield
         os.killpg(child.pid, stop if code >= 0 else -code)

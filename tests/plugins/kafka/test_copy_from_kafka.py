@@ -1,0 +1,100 @@
+"""`collect copy` and a node read Apache's broker. SQLite's and DuckDB's own clients read the copies."""
+
+import asyncio
+import contextlib
+import re
+import sqlite3
+import tomllib
+from pathlib import Path
+
+import aiohttp
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
+from collect_node import AsyncClient
+from node.cli.tasks.show import format_task
+from tests.docs.tasks import TASKS, WITH_KAFKA
+from tests.node.cli.copy.conftest import _home, read_result, run_copy
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.plugins.files.parquet_runs import query_duckdb
+from tests.plugins.kafka.test_source import make_rows
+from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
+from tests.scenarios.mesh import Mesh, wait_until
+
+__all__ = ["_home"]
+
+pytestmark = pytest.mark.processes
+
+
+def read_ids(file: str | Path, table: str) -> list[int] | None:
+    with contextlib.closing(sqlite3.connect(file)) as database, contextlib.suppress(sqlite3.OperationalError):
+        return [number for (number,) in database.execute(f'SELECT id FROM "{table}" ORDER BY id')]
+    return None
+
+
+def test_each_call_adds_the_new_messages_and_a_gap_is_reported_until_it_is_dismissed(kafka: str) -> None:
+    topic = ScratchTopic(kafka, 2)
+    topic.send(make_rows(0, 6000), partition=0)
+    topic.send([{"id": 6000, "price": 1.5}, b"not json"], partition=1)
+    assert read_result(topic.url, "lake/", code=3).dead_letters == 1
+    topic.send(make_rows(6001, 6005), partition=0)
+    topic.expire(0, 6002)
+
+    def list_gaps(*flags: str) -> list[str]:
+        return [text for text in read_result(topic.url, "lake/", *flags).warnings if "expired" in text]
+
+    (warning,) = list_gaps()
+    assert list_gaps() == [warning]
+    assert list_gaps("--set", re.findall(r"expect\.dismiss=\S+", warning)[0]) == []
+    assert "--yes" in run_copy(topic.url, "lake/", "--full-refresh").stderr
+    files = f"read_parquet('lake/{topic.name}/*.parquet', union_by_name = true)"
+    assert query_duckdb(f"SELECT id FROM {files} ORDER BY id") == [(n,) for n in [*range(6001), 6003, 6004]]
+
+
+def test_following_finds_new_messages_partitions_and_topics(kafka: str) -> None:
+    first = ScratchTopic(kafka)
+    first.send(make_rows(0, 3))
+    with follow_source(kafka, "shop.db", "--table", f"{first.name}*", ready="Caught up: 3 rows"):
+        second = ScratchTopic(kafka, name=f"{first.name}_2")
+        second.send(make_rows(0, 2))
+        wait_for(lambda: read_ids("shop.db", second.name) == [0, 1])
+        first.add_partition()
+        first.send(make_rows(3, 7))
+        wait_for(lambda: read_ids("shop.db", first.name) == [*range(7)])
+    assert "warning" not in LOG.read_text()
+    second.send(make_rows(2, 3))
+    assert read_result(kafka, "shop.db", "--table", f"{first.name}*").warnings == []
+    assert (read_ids("shop.db", first.name), read_ids("shop.db", second.name)) == ([*range(7)], [0, 1, 2])
+
+
+async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str, tmp_path: Path) -> None:
+    topic = ScratchTopic(kafka, 2)
+    topic.send(make_rows(0, 5))
+    (name,) = WITH_KAFKA
+    spec = tomllib.loads(TASKS[name]) | {"schedule": "every 365d"}
+    del spec["source"]["password"]
+    spec["source"] |= {"url": kafka, "topic": topic.name, "group": topic.name}
+    mesh = Mesh(tmp_path / "mesh", "a")
+    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
+    (node,) = mesh.nodes
+
+    def read_group_offsets() -> list[int]:
+        with Consumer(topic.config | {"group.id": topic.name}) as consumer:
+            partitions = [TopicPartition(topic.name, partition) for partition in range(2)]
+            return [partition.offset for partition in consumer.committed(partitions, TIMEOUT)]
+
+    async def has_lag() -> bool:
+        return (await client.get_task("orders")).lag_records == 7
+
+    await asyncio.to_thread(read_group_offsets)  # the broker creates its topic for offsets at the first request
+    async with mesh, AsyncClient([node.url]) as client:
+        await client.submit(spec)
+        await client.start_run("orders")
+        await wait_until(lambda: asyncio.to_thread(lambda: read_group_offsets() == [3, 2]), "the group", 120, 0.2)
+        topic.send(make_rows(5, 12))
+        await wait_until(has_lag, "the lag", 120, 0.2)
+        assert re.search(r"^lag .* 7 records$", format_task(await client.get_task("orders"), {}), re.MULTILINE)
+        headers = {"Authorization": f"Bearer {(node.data / 'api.token').read_text().strip()}"}
+        async with aiohttp.request("GET", f"{node.url}/metrics/tasks", headers=headers) as answer:
+            assert re.search(r"^collect_task_lag_records\{.*\} 7", await answer.text(), re.MULTILINE)
+    assert read_ids(mesh.root / "out/shop.db", "orders") == [*range(5)]
