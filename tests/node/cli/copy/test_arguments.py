@@ -60,7 +60,7 @@ def test_each_example_of_the_documentation_is_a_valid_task(line: str, monkeypatc
     """Standard input and output are replaced by files, so that the task can be saved."""
     monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
     monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
-    monkeypatch.setattr("node.cli.copy.saving._list_private_addresses", lambda _: [])
+    monkeypatch.setattr("node.cli.copy.saving.list_private_addresses", lambda _: [])
     Path("exports").mkdir()
     for name in ("sales.csv", "exports/1.csv.gz", "stream.jsonl"):
         Path(name).touch()
