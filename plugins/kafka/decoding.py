@@ -45,11 +45,8 @@ class MessageDecoder:
         first = decode_message(values[0], self._format)
         if isinstance(first, Rejected) or not first or not first.keys() <= self._schema.index_fields().keys():
             return None
-        block = b"\n".join(values)
-        if not block.count(b"\n") == block.count(b"}\n{") == len(values) - 1:  # then no record spans two messages
-            return None
-        table = parse_records(block, tuple(field for field in self._schema.fields if field.name in first), {})
-        return Columns(table) if table is not None and len(table) == len(values) else None
+        table = parse_records(values, tuple(field for field in self._schema.fields if field.name in first), {})
+        return None if table is None else Columns(table)
 
 
 def infer_schema(records: Sequence[Record]) -> Schema:

@@ -28,7 +28,7 @@ MESSAGE_OVERHEAD = 300
 """Bytes that the driver needs for a message besides its value."""
 
 
-class RangeReader:
+class OffsetReader:
     """Gives the messages of a range in batches. `offsets`: the next offset of each partition after the last batch.
 
     `by_time`: merge the partitions by the timestamps of their messages. Each keeps its own order in any case.

@@ -36,7 +36,7 @@ from plugins.kafka.decoding import MessageDecoder, infer_schema
 from plugins.kafka.metadata import MetadataFields, Property
 from plugins.kafka.offsets import TopicOffsets, TopicRange, choose_range, plan_shards
 from plugins.kafka.options import KafkaOptions
-from plugins.kafka.reader import RangeReader
+from plugins.kafka.reader import OffsetReader
 from plugins.messages import MessageFormat
 from plugins.option_kinds import LOGIN
 
@@ -164,7 +164,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         async with contextlib.AsyncExitStack() as stack:
             kafka = KafkaConnection(self.context)
             stack.push_async_callback(kafka.close)
-            reader = RangeReader(kafka, self.context, topic.start, replace(topic.end, offsets=ends), by_time=False)
+            reader = OffsetReader(kafka, self.context, topic.start, replace(topic.end, offsets=ends), by_time=False)
             messages = await reader.read_messages(share * len(ends), 4 << 20)
         decoder = MessageDecoder(self.options.format, Schema(), accepts_columns=False)
         return (await decoder.decode([value for message in messages if (value := message.value())])).records
@@ -176,7 +176,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         end = TopicOffsets.from_json(context.shard.end)
         if request.mode == "incremental" and not context.is_preview:
             self._group = self.options.group or f"collect-{request.task}"
-        reader = RangeReader(self._kafka, self.context, start, end, by_time=request.needs_order)
+        reader = OffsetReader(self._kafka, self.context, start, end, by_time=request.needs_order)
         decoder = MessageDecoder(self.options.format, request.schema, accepts_columns=context.accepts_columns)
         while not reader.is_done:
             offsets = reader.offsets

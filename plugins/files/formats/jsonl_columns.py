@@ -25,11 +25,18 @@ _CHECKED_CLASSES = {types.INT64: int | None, types.TEXT: str | None, types.BOOLE
 _encoder = msgspec.json.Encoder()
 
 
-def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, Cast]) -> pa.Table | None:
-    """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type."""
+def parse_records(
+    block: bytes | Sequence[bytes], fields: tuple[Field, ...], casts: Mapping[str, Cast]
+) -> pa.Table | None:
+    """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type.
+
+    `block`: JSON Lines, or the text of each record.
+    """
     with contextlib.suppress(ValueError, OverflowError, RecursionError, pa.ArrowException):
+        decoder = _build_decoder(fields)
+        rows = decoder.decode_lines(block) if isinstance(block, bytes) else map(decoder.decode, block)
         values: list[Any] = []
-        for row in map(msgspec.structs.astuple, _build_decoder(fields).decode_lines(block)):
+        for row in map(msgspec.structs.astuple, rows):
             values += row
         columns = [
             _build_array(values[index :: len(fields)], field, casts.get(field.name))
