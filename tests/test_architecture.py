@@ -349,7 +349,8 @@ def test_conditional_expressions_are_not_nested() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_the_node_does_not_name_clickhouse() -> None:
+@pytest.mark.parametrize("system", [b"clickhouse", b"kafka"])
+def test_the_node_does_not_name_a_later_system(system: bytes) -> None:
     """A system describes itself in `plugins/NAME/system.py`, so a new warehouse needs no change to the node."""
     files = [path for path in (ROOT / "node").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    assert [format_path(path) for path in files if b"clickhouse" in path.read_bytes().lower()] == []
+    assert [format_path(path) for path in files if system in path.read_bytes().lower()] == []

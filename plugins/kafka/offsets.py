@@ -11,8 +11,8 @@ import msgspec
 
 from collect_node.plugin import ShardPlan
 
-MIN_SHARD_OFFSETS = 100_000
-"""A shard costs a connection, a commit and often a file, so fewer offsets get no shard of their own."""
+MIN_SHARD_OFFSETS = 500_000
+"""A further shard costs a worker, a connection and a file, and as much CPU as 100,000 small messages."""
 
 
 class TopicOffsets(msgspec.Struct, frozen=True):

@@ -55,11 +55,11 @@ def check_rewind(plugins: JobPlugins, highest: Any, warn: Callable[[str], None])
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
 
-def check_gaps(plugins: JobPlugins, found: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
+def check_gaps(plugins: JobPlugins, new_gaps: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn of the `ReadsOffsets.gaps` of this plan and of earlier ones, and return what to add to the source state."""
     last = plugins.job.notes.get(GAPS_KEY) or []
     gaps = []
-    for gap in [*dict.fromkeys([*last, *found])][-MAX_GAPS:]:
+    for gap in [*dict.fromkeys([*last, *new_gaps])][-MAX_GAPS:]:
         name = _name_identity(gap)
         if {KIND, name}.isdisjoint(_list_dismissed(plugins)):
             gaps.append(gap)
