@@ -211,9 +211,10 @@ class Bucket:
             return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
             return build_file_changed_error(self._where, "a file has changed")
-        if self._role is not None and code in _EXPIRED_CODES:
+        # The answer to a HEAD request has no body that could name the reason.
+        if self._role is not None and (code in _EXPIRED_CODES or (status == "400" and not code)):
             self._role.discard()
-            return Retryable(f"{self._where}: the temporary keys have expired, and are fetched again", code="expired")
+            return Retryable(f"{self._where}: the temporary keys seem to have expired", code="expired")
         if status in ("401", "403"):
             detail = f" ({message})" if message else ""
             remedy = self._options.login_remedy

@@ -22,7 +22,7 @@ from plugins.credentials.commands import SecretCommand
 from plugins.credentials.renewal import MAX_MASKED, Issued, Renewable
 from plugins.delta.plugin import DeltaSourceOptions
 from plugins.delta.table import DeltaLakeTable
-from plugins.files.stores.bucket import S3
+from plugins.files.stores.bucket import S3, Bucket
 from plugins.iceberg.options import IcebergCatalog
 from plugins.iceberg.plugin import IcebergOptions
 from plugins.iceberg.table import IcebergTable
@@ -111,6 +111,26 @@ def test_a_command_prints_aws_keys() -> None:
     output = '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b", "Expiration": "2033-05-18T03:33:20Z"}'
     keys, issued = issue_command_keys(SecretCommand("the key", [sys.executable, "-c", f"print({output!r})"], {}))
     assert (keys, issued.expires_at) == (AwsKeys("a", "b"), 2e9)
+
+
+@pytest.mark.parametrize("method", ["head", "get"])
+async def test_keys_that_the_store_calls_expired_are_fetched_again(method: str) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if "Credential=second/" in request.headers["Authorization"]:
+            return web.Response(text="1", headers={"ETag": "1", "Last-Modified": "Mon, 01 Jan 2024 00:00:00 GMT"})
+        return web.Response(status=400, text="<Error><Code>ExpiredToken</Code><Message>Expired</Message></Error>")
+
+    def attempt_job() -> None:
+        bucket = Bucket("s3://files/", S3(endpoint=str(server.make_url(""))), "", role)
+        with bucket.translate_errors():
+            getattr(bucket.store, method)("a")
+
+    names = iter(["first", "second"])
+    role = Renewable("the role", lambda: (AwsKeys(next(names), "secret"), Issued(())), lifetime=1e6)
+    async with test_utils.RawTestServer(answer) as server:
+        with pytest.raises(Retryable, match="expired"):
+            await asyncio.to_thread(attempt_job)
+        await asyncio.to_thread(attempt_job)
 
 
 def upload_masked_table(bucket: Files, folder: Path) -> None:
