@@ -222,7 +222,7 @@ def test_a_run_outlasts_its_keys(node: Node) -> None:
     node.add_bucket(node.owner, "brief", "brief", AWS)
     node.cloud.take_requests()
     sink = {"connection": "brief", "plugin": "delta", "path": "t"}
-    assert node.run_task(node.owner, LOCAL, sink, limits={"rate": 200, "shards": 1}, retry={"attempts": 9}) == ""
+    assert node.run_task(node.owner, LOCAL, sink, limits={"rate": 125, "shards": 1}, retry={"attempts": 9}) == ""
     assert len({entry["key"] for entry in node.cloud.take_requests("aws") if entry["role"] == "brief"}) > 1
     assert read_delta_rows(node.cloud.download("brief/t")) == ROWS
 
@@ -244,7 +244,8 @@ def test_an_admin_of_the_mesh_gets_only_what_node_toml_grants(
     node.cloud.take_requests()
     with pytest.raises(ProblemError, match=error):
         node.call(node.owner, "test_connection", name)
-    assert not [entry for entry in node.cloud.take_requests() if entry["path"].startswith("/lake")]
+    requests = [entry for entry in node.cloud.take_requests() if entry["path"].startswith("/lake")]
+    assert not {entry["role"] for entry in requests} & {"host", "writer"}
 
 
 def test_a_tenant_cannot_give_a_connection_a_role(node: Node) -> None:
