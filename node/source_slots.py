@@ -111,7 +111,7 @@ class SourceReleases:
 
     async def measure_backlog(self, task: LiveTask) -> int:
         """Have such a node count the unread records of a source that `ReadsOffsets`. Raises NoAnswer and Refused."""
-        node, spec = self._choose_node(task.effective.current)
+        node, spec = self._choose_node(task.effective.current, selects_streams=True)
         call = MeasureBacklog(str(task.id), task.tenant, spec, BacklogJob.from_task(task))
         return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
@@ -123,18 +123,15 @@ class SourceReleases:
         report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
         return LogRetentionJob.read_result(report) if report.state == "done" else None
 
-    def _choose_node(self, full: TaskSpec) -> tuple[NodeId, bytes]:
+    def _choose_node(self, full: TaskSpec, *, selects_streams: bool = False) -> tuple[NodeId, bytes]:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
         core = self._host.core
         spec = TaskSpec(
-            source=full.source,
-            sink=[],
-            tenant=full.tenant,
-            isolated=full.isolated,
-            placement=full.placement,
-            streams={name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()},
-            combine_streams=full.combine_streams,
+            source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
         )
+        if selects_streams:
+            streams = {name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()}
+            spec = msgspec.structs.replace(spec, streams=streams, combine_streams=full.combine_streams)
         objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             raise build_refusal(503, "no-node", "no node can connect to the source now")

@@ -267,7 +267,7 @@ class ReadsOffsets(Capability):
     async def measure_backlog(self, stream: str, source_state: Mapping[str, Any]) -> int:
         """Count about how many records a run with this state would read; 0 only if that run would do nothing.
 
-        `stream`: as in `CollectRequest`.
+        `stream`: as in `CollectRequest`. The calls for several streams run concurrently.
         """
 
 

@@ -133,7 +133,8 @@ class KafkaConnection:
             from confluent_kafka.admin import AdminClient
 
             await self._check_brokers()
-            self._admin = self._create_client(AdminClient, {})
+            if self._admin is None:  # a concurrent call may have been faster
+                self._admin = self._create_client(AdminClient, {})
         with self.translate_errors():
             futures = list(send(self._admin))
             deadline = time.monotonic() + RESPONSE_TIMEOUT
@@ -265,7 +266,8 @@ class KafkaConnection:
 
     def _build_unreachable_error(self) -> Retryable:
         if not self._faults.last:
-            return Retryable(f"{self.server} did not answer within {RESPONSE_TIMEOUT:g} s", code="unreachable")
+            hint = "" if self._has_answered else "; if its port needs TLS or a login, write url as kafkas://user@host"
+            return Retryable(f"{self.server} did not answer within {RESPONSE_TIMEOUT:g} s{hint}", code="unreachable")
         remedy = "check url and the network, and that this host can reach the addresses that the brokers advertise"
         return Retryable(f"the connection to {self._faults.last}; {remedy}", code="unreachable")
 

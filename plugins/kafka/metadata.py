@@ -33,7 +33,10 @@ class MetadataFields:
         self._fields = fields
         self._context = context
 
-    def extend_schema(self, schema: Schema) -> Schema:
+    def extend_schema(self, schema: Schema, records: Sequence[Record]) -> Schema:
+        """Declare the fields. If the schema is empty, those of the first record precede them, with open types."""
+        if records and not schema.fields:
+            schema = replace(schema, fields=tuple(Field(name, types.NULL, inferred=True) for name in records[0]))
         own = {name: Field(name, _TYPES[source]) for name, source in self._fields.items()}
         return replace(schema, fields=tuple((schema.index_fields() | own).values()))
 

@@ -150,7 +150,8 @@ class OffsetReader:
 
     async def _handle_error(self, error: "KafkaError") -> None:
         if error.name() == "_AUTO_OFFSET_RESET":
-            await self._skip_lost_offsets()
+            if not await self._skip_lost_offsets() and "truncation" in error.str():  # it has grown again since
+                await self._report_gap(f"a partition of {self._end.topic} went back: {error.str()}")
             await self._assign_partitions()
         elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the driver looks for a group that is never used
             raise self._kafka.translate_error(error)

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 SAMPLE_MESSAGES = 1000
 MIN_SAMPLED_OFFSETS = 5000
 """The plan infers types from this many messages, if the run has at least so many offsets. Otherwise the sinks do."""
+MAX_COUNTED_TOPICS = 20
+"""Counting the records of a topic takes four requests."""
 GROUP_TIMEOUT = 10.0
 """Seconds for which a commit waits for the offsets of the consumer group."""
 TOMBSTONE = "a tombstone, which is a message without a value"
@@ -114,7 +116,10 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         return [name for name in await self._kafka.list_topics() if not name.startswith("_")]
 
     async def discover(self) -> list[Stream]:
-        return [Stream(name=name, records=await self.measure_backlog(name, {})) for name in await self.list_streams()]
+        names = await self.list_streams()
+        if len(names) > MAX_COUNTED_TOPICS:
+            return [Stream(name=name) for name in names]
+        return [Stream(name=name, records=await self.measure_backlog(name, {})) for name in names]
 
     async def measure_backlog(self, stream: str, source_state: Mapping[str, Any]) -> int:
         ranges = await self._choose_ranges(stream, source_state)
@@ -208,7 +213,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         if self.options.metadata:
             accepted = [message for index, message in enumerate(messages) if index not in rejected]
             batch.records = self._metadata.extend_records(batch.records, accepted)
-            batch.schema = self._metadata.extend_schema(batch.schema)
+            batch.schema = self._metadata.extend_schema(batch.schema, batch.records)
         return batch
 
     async def acknowledge(self, position: Position) -> None:

@@ -1,7 +1,9 @@
 """Asks a source that `ReadsOffsets` how many records the next run of its task would read."""
 
+import asyncio
 from typing import Any, Self
 
+from collect_node.plugin import Permanent
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from node.execution.host.job_calls import JobCall
@@ -34,16 +36,24 @@ class BacklogJob(JobCall[dict[str, int]]):
 
 
 async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, int]:
-    """Raises the errors of the source."""
+    """Raises the errors of the source. One of several streams that cannot be read counts as 1, so a run reports it."""
     source = await plugins.create_source()
     try:
         log = require_capability(source, ReadsOffsets)
-        names = await source.list_streams() if collects_several_streams(plugins, source) else [""]
-        counts = {
-            name: await log.measure_backlog(name, call.states.get(name, {}))
-            for name in names
-            if not (name and (name in call.ignored or merge_stream_rules(plugins.spec, name).skip))
-        }
+        names = [""]
+        if collects_several_streams(plugins, source):
+            admitted = (name for name in await source.list_streams() if name not in call.ignored)
+            names = [name for name in admitted if not merge_stream_rules(plugins.spec, name).skip]
+        questions = (log.measure_backlog(name, call.states.get(name, {})) for name in names)
+        answers = await asyncio.gather(*questions, return_exceptions=True)
     finally:
         await source.shutdown()
-    return {name: count for name, count in counts.items() if count}
+    counts = {}
+    for name, answer in zip(names, answers, strict=True):
+        if name and isinstance(answer, Permanent):
+            counts[name] = 1
+        elif isinstance(answer, BaseException):
+            raise answer
+        elif answer:
+            counts[name] = answer
+    return counts

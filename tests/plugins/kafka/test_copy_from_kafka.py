@@ -16,6 +16,7 @@ from node.cli.tasks.show import format_task
 from tests.docs.tasks import TASKS, WITH_KAFKA
 from tests.node.cli.copy.conftest import _home, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.plugins.databases import query_file
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.kafka.test_source import make_rows
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
@@ -65,6 +66,22 @@ def test_following_finds_new_messages_partitions_and_topics(kafka: str) -> None:
     second.send(make_rows(2, 3))
     assert read_result(kafka, "shop.db", "--table", f"{first.name}*").warnings == []
     assert (read_ids("shop.db", first.name), read_ids("shop.db", second.name)) == ([*range(7)], [0, 1, 2])
+
+
+def test_a_failed_run_is_continued_and_reports_what_has_expired_since(kafka: str) -> None:
+    topic = ScratchTopic(kafka)
+    topic.send(make_rows(0, 4))
+    condition = f"os.path.exists({str(Path('repaired').resolve())!r})"
+    Path("check.py").write_text(f"import os\ndef check(row):\n    assert {condition}\n    return row\n")
+    command = [topic.url, "shop.db", "--transform", "check.py:check", "--set", "errors.dead_letters=false"]
+    command += ["--set", "source.metadata._offset=offset"]
+    read_result(*command, code=1)
+    Path("repaired").touch()
+    topic.send(make_rows(4, 6))
+    topic.expire(0, 1)
+    (warning,) = read_result(*command).warnings
+    assert "expired before they were read (offsets 0 to 0 of partition 0)" in warning
+    assert query_file(Path("shop.db"), f"SELECT * FROM {topic.name} ORDER BY id") == [(n, n) for n in range(1, 6)]
 
 
 async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str, tmp_path: Path) -> None:
