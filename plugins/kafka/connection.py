@@ -181,7 +181,7 @@ class KafkaConnection:
         transaction is open, whose first offset it then is.
         """
         from confluent_kafka import IsolationLevel, TopicPartition
-        from confluent_kafka.admin import OffsetSpec
+        from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
 
         spec = OffsetSpec.earliest() if which == "first" else OffsetSpec.latest()  # type: ignore[no-untyped-call]
         request = {TopicPartition(topic, partition): spec for partition in partitions}

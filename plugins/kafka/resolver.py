@@ -43,7 +43,7 @@ def _load_library() -> ctypes.CDLL:
     return library
 
 
-@_RESOLVE_CALLBACK
+@_RESOLVE_CALLBACK  # type: ignore[untyped-decorator]  # ctypes has no types for it
 def _resolve_broker(host: bytes | None, port: bytes | None, hints: int | None, result: Any, client: int | None) -> int:
     if host is None and hints is None:  # the request to free an earlier result
         _load_library().freeaddrinfo(result[0])

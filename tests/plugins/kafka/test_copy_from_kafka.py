@@ -73,7 +73,7 @@ def test_a_failed_run_is_continued_and_reports_what_has_expired_since(kafka: str
     topic.send(make_rows(0, 4))
     condition = f"os.path.exists({str(Path('repaired').resolve())!r})"
     Path("check.py").write_text(f"import os\ndef check(row):\n    assert {condition}\n    return row\n")
-    command = [topic.url, "shop.db", "--transform", "check.py:check", "--set", "errors.dead_letters=false"]
+    command = [topic.url, "shop.duckdb", "--transform", "check.py:check", "--set", "errors.dead_letters=false"]
     command += ["--set", "source.metadata._offset=offset"]
     read_result(*command, code=1)
     Path("repaired").touch()
@@ -81,7 +81,7 @@ def test_a_failed_run_is_continued_and_reports_what_has_expired_since(kafka: str
     topic.expire(0, 1)
     (warning,) = read_result(*command).warnings
     assert "expired before they were read (offsets 0 to 0 of partition 0)" in warning
-    assert query_file(Path("shop.db"), f"SELECT * FROM {topic.name} ORDER BY id") == [(n, n) for n in range(1, 6)]
+    assert query_file(Path("shop.duckdb"), f"SELECT * FROM {topic.name} ORDER BY id") == [(n, n) for n in range(1, 6)]
 
 
 async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str, tmp_path: Path) -> None:

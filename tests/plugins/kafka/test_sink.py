@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
 from msgspec.structs import replace
 
 from collect_node.plugin import (

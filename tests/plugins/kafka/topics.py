@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 from confluent_kafka import KafkaException, Producer, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
 from confluent_kafka.cimpl import NewPartitions, NewTopic
 
 TIMEOUT = 120.0
