@@ -25,6 +25,8 @@ RESPONSE_TIMEOUT = 30.0
 """Seconds to wait for any response from the cluster."""
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the errors of a client, while a response is awaited."""
+_DRIVER_DETAILS = re.compile(r"^\w+://|/(bootstrap|-?\d+)(?=:)|Connect to \S+ failed: | \(after \d+ms.*")
+"""The parts of an error that tell a user nothing. `host:port: reason` remains."""
 CONSUMER_CONFIG = {
     "auto.offset.reset": "error",  # any other value skips or repeats records silently
     "check.crcs": True,
@@ -65,7 +67,7 @@ class _Faults:
         if error.name() == "_ALL_BROKERS_DOWN":
             self.all_brokers_down = True
         else:
-            self.last = re.sub(r"^\w+://|/(bootstrap|-?\d+)(?=:)| \(after \d+ms.*", "", error.str())
+            self.last = _DRIVER_DETAILS.sub("", error.str())
             self.permanent = self.permanent or _explain_login_error(error, self._options)
 
     def find_address(self, host: str, port: int) -> str:
@@ -269,7 +271,7 @@ class KafkaConnection:
             hint = "" if self._has_answered else "; if its port needs TLS or a login, write url as kafkas://user@host"
             return Retryable(f"{self.server} did not answer within {RESPONSE_TIMEOUT:g} s{hint}", code="unreachable")
         remedy = "check url and the network, and that this host can reach the addresses that the brokers advertise"
-        return Retryable(f"the connection to {self._faults.last}; {remedy}", code="unreachable")
+        return Retryable(f"cannot connect to {self._faults.last}; {remedy}", code="unreachable")
 
 
 def _explain_login_error(error: "KafkaError", options: KafkaOptions) -> Permanent | None:
