@@ -391,6 +391,7 @@ class Sink(Plugin[OptionsT]):
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
         mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`.
+        publishes_changes: It turns the history of a source that `captures_changes` into events; see `changes`.
         removes_rows: In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
             "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
@@ -407,6 +408,7 @@ class Sink(Plugin[OptionsT]):
     refuses_at_commit: ClassVar[bool] = False
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
+    publishes_changes: ClassVar[bool] = False
     removes_rows: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False

@@ -14,6 +14,10 @@ Mirrors. A sink that `mirrors_changes` keeps one row for each key. A table is lo
 `ChangeStep.load` go into a hidden table, which the action "swap" puts in the place of the visible one. Other sinks get
 a history: all records in order, and a record with `_change` "truncate" or "reload" where a table starts anew. The
 records of a history also have `_table`, and `_sequence`, a number that rises from each record to the next.
+
+Events. A sink that `publishes_changes` gets a history with more detail, from which it can build change events:
+`ChangeStep.key` and `ChangeStep.origin`, and in its records `OLD_ROW` and `LOG_POSITION`. Values are only omitted from
+updates, and only if their type `is_markable`; or if the row was gone before they could be read from the table.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -21,7 +25,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from collect_node.plugin.types import Schema
+from collect_node.plugin.types import Schema, Type
 
 CHANGE = "_change"
 CHANGED_AT = "_changed_at"
@@ -30,8 +34,38 @@ PREVIOUS_KEY = "_previous_key"
 TABLE = "_table"
 SEQUENCE = "_sequence"
 OLD_ROW = "_collect_old_row"
-"""With `ChangeContext.needs_old_rows`: the row before an update or a delete, if the log has it. No sink gets it."""
+"""With `ChangeContext.needs_old_rows`: the row before an update or a delete, if the log has it. Only a sink that
+`publishes_changes` gets it, and only if the task neither transforms rows nor names columns."""
+LOG_POSITION = "_collect_log_position"
+"""With `ChangeContext.publishes`, if the log has numbers: the id of the transaction, the position of the change, and
+that of the previous commit. A delete and an insert at the same position are one update."""
 CHANGE_FIELDS = (CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY)
+
+
+def is_markable(own: Type) -> bool:
+    """Check whether an event can have a placeholder for an omitted value of this type."""
+    if own.kind == "list":
+        return own.children[0].type.kind in ("text", "binary", "int32", "int64", "uuid")
+    return own.kind in ("text", "json", "binary")
+
+
+class TableOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a table is in its source.
+
+    Attributes:
+        system: "postgresql" or "mysql".
+        schema: "" if the system has only databases.
+        required: The columns that are NOT NULL.
+        serial: The columns whose default is the next number of a sequence.
+
+    """
+
+    system: str
+    database: str
+    schema: str
+    table: str
+    required: tuple[str, ...] = ()
+    serial: tuple[str, ...] = ()
 
 
 class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -45,6 +79,7 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         continues: The next batch belongs to the same commit.
         is_page: The records were read from the table, not from the log.
         key: With `ChangeContext.needs_old_rows`: the key of the table in the source. The schema of a history has none.
+        origin: With `ChangeContext.publishes`, for a table of an SQL database.
         dropped: In a checkpoint: the streams whose tables the source no longer has.
         old_rows_remedy: With `needs_old_rows`: how to make the log hold whole old rows; "" if it does.
 
@@ -57,6 +92,7 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_page: bool = False
     key: tuple[str, ...] = ()
     old_rows_remedy: str = ""
+    origin: TableOrigin | None = None
     dropped: tuple[str, ...] = ()
 
 
@@ -205,7 +241,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
             admitted; "" if they cannot.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
-        needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
+        needs_old_rows: The task has a transform or a key of its own, or it `publishes`. Records should have `OLD_ROW`.
+        publishes: The sink `publishes_changes`.
         counter: None if nothing is written, as in a preview.
         refuses_tables: A preview raises for a table that cannot be followed. A task that has begun only stops it.
         editor: None if the sink holds no mirror, or if nothing is written.
@@ -226,6 +263,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
     needs_old_rows: bool = False
+    publishes: bool = False
     counter: MirrorCounter | None = None
     refuses_tables: bool = True
     editor: MirrorEditor | None = None

@@ -27,6 +27,7 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     refuses_at_commit: bool = False
     upserts_by_default: bool = True
     mirrors_changes: bool = False
+    publishes_changes: bool = False
     removes_rows: bool = False
     stages_runs: bool = False
     separates_streams: bool = False
@@ -46,6 +47,7 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             refuses_at_commit=sink.refuses_at_commit,
             upserts_by_default=sink.upserts_by_default,
             mirrors_changes=sink.mirrors_changes,
+            publishes_changes=sink.publishes_changes,
             removes_rows=sink.removes_rows,
             stages_runs=sink.stages_runs,
             separates_streams=sink.separates_streams,

@@ -51,6 +51,7 @@ from collect_node.plugin.changes import (
     ChangeStep,
     Renames,
     TableState,
+    is_markable,
 )
 from collect_node.plugin.types import INT64, TEXT
 from plugins.changes.loads import TableLoads
@@ -375,9 +376,10 @@ class LogFollower:
         needs_all = self._task.get_rules(table).needs_full_rows
         needs_all = needs_all or (table in self._catalog and self._catalog[table].needs_full_rows)
         needs_all = needs_all or (self._task.mirrors and not step.load and not self._source.options.initial_snapshot)
-        if not (needs_all or step.load):
+        if not (needs_all or step.load or self._task.publishes):
             return
-        if not (partial := [row for row in batch.records if UNCHANGED in row and (needs_all or PREVIOUS_KEY in row)]):
+        partial = [row for row in batch.records if UNCHANGED in row]
+        if not (partial := partial if needs_all else self._select_unusable_rows(batch, partial)):
             return
         await self._source.wait_until_visible()
         for record, row in zip(partial, await self._fetch_rows(table, partial), strict=True):
@@ -392,6 +394,15 @@ class LogFollower:
             state.count = replace(state.count, added=state.count.added + inserts)
         if load := self._loads.by_table.get(table):
             load.horizon = None
+
+    def _select_unusable_rows(self, batch: Batch, partial: list[Record]) -> list[Record]:
+        """Select the rows whose omitted values the sink, or a reader of its events, cannot take from an earlier one."""
+        unmarkable = set[str]()
+        if self._task.publishes:
+            if self._get_table(batch) in self._loads.by_table:
+                return partial
+            unmarkable = {field.name for field in batch.schema.fields if not is_markable(field.type)}
+        return [row for row in partial if PREVIOUS_KEY in row or not unmarkable.isdisjoint(row[UNCHANGED])]
 
     async def _fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
         try:
@@ -775,6 +786,8 @@ class LogFollower:
         if self._task.needs_old_rows:
             remedy = self._catalog[table].old_rows_remedy if table in self._catalog else ""
             step = replace(step, key=schema.key, old_rows_remedy=remedy)
+        if self._task.publishes:
+            step = replace(step, origin=self._source.locate_table(table))
         label = self._source.options.stream or table
         records = self._number_rows(label, records) if self._is_numbered else records
         self._batches.append(batch := Batch(label, records, None, None, schema=self._schemas[table][1], change=step))

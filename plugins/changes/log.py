@@ -4,11 +4,11 @@ import glob
 import json
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import Alteration, ChangePosition, Renames
+from collect_node.plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
 from plugins.changes.stops import StopsTables
 from plugins.table_names import matches_name
 
@@ -125,7 +125,7 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
     effect = Effect.EXACTLY_ONCE
     resumes_last_run = columnar = True
     deterministic = False
-    stream_filters = ("tables", "exclude")
+    stream_filters: ClassVar[tuple[str, ...]] = ("tables", "exclude")
     whole_table: Any = (None, None)
     """The range for `read_page` that covers every key."""
 
@@ -197,6 +197,10 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
     @abstractmethod
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
         """Describe the selected tables, and make the log include them. `known`: table -> its last `version`."""
+
+    def locate_table(self, table: str) -> TableOrigin | None:  # noqa: ARG002 -- for others
+        """Return `ChangeStep.origin` as of the last `list_tables`. The table may have been dropped since."""
+        return None
 
     async def find_renames(self, known: Mapping[str, Any]) -> dict[str, Renames]:
         """Compare tables with their `version` from before a gap in the log. By default only the log shows renames."""

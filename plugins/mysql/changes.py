@@ -24,6 +24,7 @@ from collect_node.plugin.changes import (
     ChangeContext,
     ChangePosition,
     ChangePreview,
+    TableOrigin,
     TableState,
 )
 from collect_node.plugin.options import InvalidOption, about
@@ -462,6 +463,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         ]
         remedy = "" if self._server.logs_whole_rows else "run `SET GLOBAL binlog_row_image = 'FULL'`"
         return {name: table._replace(old_rows_remedy=remedy) for name, table in tables.items()}
+
+    def locate_table(self, table: str) -> TableOrigin:
+        return TableOrigin(system="mysql", database=self._database, schema="", table=table)
 
     async def prepare_load(self, table: str) -> list[Any]:
         await self.wait_until_visible()

@@ -48,6 +48,8 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     changed_by: str
     is_published: bool
     is_enum: bool
+    is_required: bool
+    is_serial: bool
 
 
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
@@ -92,6 +94,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
     """
 
     name: str
+    schema: str
     quoted: str
     oid: int
     kind: str
@@ -430,7 +433,7 @@ published AS MATERIALIZED (
   WHERE pubname = (SELECT pubname FROM publication) AND tablename IN (SELECT title FROM wanted))
 SELECT json_build_object(
   'name', wanted.label, 'quoted', format('%I.%I', nspname, relname), 'oid', t.oid::int8, 'kind', relkind::text,
-  'identity', {_IDENTITY.format("t")},
+  'schema', nspname, 'identity', {_IDENTITY.format("t")},
   'key', {_KEY.format("t")},
   'primary_key', (
     SELECT json_build_array(
@@ -447,7 +450,10 @@ SELECT json_build_object(
   'checks_generated', {_LOGS_GENERATED},
   'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
                                            xmin::text, {_IS_PUBLISHED},
-                                           EXISTS (SELECT FROM pg_enum WHERE enumtypid = atttypid))
+                                           EXISTS (SELECT FROM pg_enum WHERE enumtypid = atttypid), attnotnull,
+                                           atthasdef AND attgenerated = '' AND EXISTS (
+                                             SELECT FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum
+                                             AND starts_with(pg_get_expr(adbin, 0), 'nextval(')))
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(

@@ -41,17 +41,19 @@ from collect_node.plugin import (
     Schema,
 )
 from collect_node.plugin.changes import (
+    LOG_POSITION,
     Alteration,
     ChangeContext,
     ChangePosition,
     ChangePreview,
     Renames,
     SlotSize,
+    TableOrigin,
     TableState,
 )
 from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import Alter, CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, Reload, TableInfo, Truncate
 from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.definitions import describe_omitted_tables
 from plugins.postgresql import catalog as postgresql_catalog
@@ -83,7 +85,7 @@ from plugins.sql.database import PLACEHOLDER, Column, Database
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
-from plugins.table_names import ALL_SCHEMAS, qualify_name
+from plugins.table_names import ALL_SCHEMAS, qualify_name, split_name
 
 EVENTS_PER_READ = 1000
 BYTES_PER_READ = 1 << 20
@@ -156,6 +158,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._described: list[int] = []
         """The tables that the last messages have described. Before a change of a partition, its root precedes it."""
         self._changes = ChangeContext()
+        self._database = ""
         self._states: Mapping[str, TableState] = {}
         self._extended: set[int] = set()
         """The tables whose new columns were passed on since the last look at the catalogue."""
@@ -290,7 +293,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 raise Permanent(f"{db.label}: " + ". Also, ".join(missing), code="server")
             log = cast("Postgresql", await connect_database(self.context, pooled=False, replication=True))
             self._stream = stream = ReplicationStream(log, self.options.timeout)
-            system, timeline, end, _ = await stream.run_command("IDENTIFY_SYSTEM")
+            system, timeline, end, database = await stream.run_command("IDENTIFY_SYSTEM")
+            self._database = str(database)
             [self._server_start] = await stream.run_command(SERVER_START)
             await self._require_same_server(db)
             is_standby = await db.is_standby()
@@ -445,7 +449,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 except _OutdatedCatalog:
                     return self._rewind_transaction(events, messages), size
                 if decoder is not None and not (self._loaded and self._is_loaded(decoder.table)):
-                    events += decoder.decode_changes(data, self._changed_at)
+                    changes = decoder.decode_changes(data, self._changed_at)
+                    if self._changes.publishes:
+                        self._add_log_position(changes, data)
+                    events += changes
             else:
                 self._handle_message(data, events)
         if (events and type(events[-1]) is not Commit) or sum(map(len, taken)) > BYTES_PER_READ:
@@ -453,6 +460,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if not self._can_rewind or self._begun is None:
             taken.clear()
         return events, size
+
+    def _add_log_position(self, changes: Sequence[Change], data: bytes) -> None:
+        assert self._begun is not None
+        position = (self._begun[1], pgoutput.parse_position(data), self._lsn)
+        for change in changes:
+            change.record[LOG_POSITION] = position  # type: ignore[index]  # the decoder rejects no row
 
     def _rewind_transaction(self, events: list[Event], messages: deque[bytes]) -> list[Event]:
         """Put the open transaction back until the catalogue has been read. Returns the events that precede it."""
@@ -738,6 +751,20 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if earlier := {oid: entry for oid, entry in earlier.items() if entry[0] > self._lsn}:
             self._origin["earlier"] = earlier
         return infos
+
+    def locate_table(self, table: str) -> TableOrigin:
+        schema = self.options.schema
+        schema, name = split_name(table, "public") if schema == ALL_SCHEMAS else (schema or "public", table)
+        known = next((known for known in self._tables.values() if known.name == table), None)
+        columns = known.columns if known else []
+        return TableOrigin(
+            system="postgresql",
+            database=self._database,
+            schema=known.schema if known else schema,
+            table=name,
+            required=tuple(column.name for column in columns if column.is_required),
+            serial=tuple(column.name for column in columns if column.is_serial),
+        )
 
     async def find_renames(self, known: Mapping[str, Any]) -> dict[str, Renames]:
         async with self.borrow_connection() as db:

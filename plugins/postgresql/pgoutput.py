@@ -49,6 +49,11 @@ def parse_commit(data: bytes) -> int:
     return int.from_bytes(data[START + 10 : START + 18])
 
 
+def parse_position(data: bytes) -> int:
+    """Return the position of the record of the log from which a message was made."""
+    return int.from_bytes(data[1:9])
+
+
 def parse_keepalive(data: bytes) -> tuple[int, bool]:
     """Return how far the server has read its log, and whether it waits for an answer."""
     return int.from_bytes(data[1:9]), bool(data[17])

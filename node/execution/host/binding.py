@@ -21,7 +21,16 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED, Renames
+from collect_node.plugin.changes import (
+    CHANGE,
+    CHANGE_FIELDS,
+    LOG_POSITION,
+    PREVIOUS_KEY,
+    SEQUENCE,
+    TABLE,
+    UNCHANGED,
+    Renames,
+)
 from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -37,7 +46,7 @@ from state.facts import WHOLE_RECORD, BoundNames, Fields
 SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
 MAX_LISTED_NAMES = 20
-_MARKERS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
+_MARKERS = frozenset({*CHANGE_FIELDS, LOG_POSITION, SEQUENCE, TABLE})
 _EXPRESSION_OPTIONS = ("where", "compute")
 _OPEN_KINDS = ("json", "map", "null")
 """The types whose values may have fields that the schema does not show."""

@@ -34,6 +34,11 @@ def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
     )
 
 
+def publishes_changes(spec: TaskSpec, registry: PluginRegistry) -> bool:
+    """Check whether all sinks make events of the changes."""
+    return bool(spec.sink) and all(registry.get_sink_traits(table).publishes_changes for table in spec.sink)
+
+
 def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegistry) -> PluginTable:
     """Return the options of a sink, with a subfolder for each table if it needs one."""
     if spec.combine_streams or streams.get_stream_label(spec.source, registry.get_source(spec.source["plugin"])):
@@ -69,6 +74,8 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     files = [locate_change_sink(spec, table, registry) for table in file_sinks]
     sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)  # they are written in the main mesh
     keeps_files = bool(files) and not spec.expect.consumed
+    publishes = publishes_changes(spec, registry)
+    separates_tables = publishes or any(map(streams.has_placeholder, files))
 
     @functools.cache
     def get_rules(name: str) -> TableRules:
@@ -91,6 +98,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
         get_rules=get_rules,
         commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,
-        interleaves_tables=spec.combine_streams if sends_files else not any(map(streams.has_placeholder, files)),
-        needs_old_rows=reshapes_rows(spec),
+        interleaves_tables=spec.combine_streams if sends_files else not separates_tables,
+        needs_old_rows=publishes or reshapes_rows(spec),
+        publishes=publishes,
     )

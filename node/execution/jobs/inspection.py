@@ -195,7 +195,7 @@ class TaskInspector:
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
         streams = []
         table = locate_change_sink(plugins.spec, shared.table, plugins.registry)
-        is_folder = not changes.interleaves_tables
+        is_folder = not (changes.interleaves_tables or changes.publishes)
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
             shared.is_edited |= bool(grown)
             return Inspection([InspectedStream(name="", sinks=[shared])], warnings)

@@ -27,6 +27,7 @@ from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Strea
 from collect_node.plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
+    LOG_POSITION,
     OLD_ROW,
     PREVIOUS_KEY,
     SEQUENCE,
@@ -36,7 +37,7 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.types import NULL
-from node.execution.host.change_rules import holds_mirror, reshapes_rows
+from node.execution.host.change_rules import holds_mirror, publishes_changes, reshapes_rows
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields
@@ -147,7 +148,8 @@ class TableTransforms(TracedTransforms):
         super().__init__(plugins)
         self._task = task
         self._mirrors = holds_mirror(plugins.spec, plugins.registry)
-        self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE)
+        self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE, LOG_POSITION)
+        self._publishes = publishes_changes(plugins.spec, plugins.registry)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
         self._needs_key = any(table.get("mode") == "upsert" for table in plugins.spec.sink)
         self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
@@ -181,7 +183,7 @@ class TableTransforms(TracedTransforms):
         fields = [field for field in result.schema.fields if field.name not in self._reserved]
         fields += [field for field in batch.schema.fields if field.name in self._reserved]
         schema = Schema(tuple(replace(field, nullable=field.name not in key) for field in fields), key)
-        change = batch.change and replace(batch.change, key=(), old_rows_remedy="")
+        change = batch.change and replace(batch.change, key=self._key if self._publishes else (), old_rows_remedy="")
         return replace(result, schema=schema, change=change, origins=None)
 
     def _has_rows(self, batch: Batch) -> bool:
