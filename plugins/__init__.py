@@ -43,6 +43,7 @@ Several plugins share these:
     row_security  makes the rows that PostgreSQL would hide an error
     formats    parses dates and numbers that are not in the standard form
     json_batches  converts the values of a batch to their JSON form
+    avro       reads Avro records with their schema
     messages   reads a message of a queue as a record, and fills `{field}` in the key of a message
     net        decides which network addresses plugins may connect to
     tunnel     opens connections through an SSH server
