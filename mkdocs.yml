@@ -57,6 +57,7 @@ nav:
           - Database to lake: guides/database-to-lake.md
           - Keep a copy up to date: guides/keep-up-to-date.md
           - Move an application to PostgreSQL: guides/move-an-application.md
+          - Replace Debezium: guides/replace-debezium.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
           - Python and notebooks: guides/python-and-notebooks.md
@@ -114,6 +115,7 @@ nav:
           - Redis: plugins/redis.md
           - Read from Kafka: plugins/kafka.md
           - Write to Kafka: plugins/kafka-sink.md
+          - Debezium's change events: plugins/debezium.md
           - RabbitMQ: plugins/rabbitmq.md
           - Web sites and feeds: plugins/web.md
           - Logins, JavaScript and downloads: plugins/web-sessions.md

@@ -4,6 +4,10 @@ from typing import Any
 
 import msgspec
 
+CHANGE_EVENTS_OPTION = "detect_changes"
+CHANGE_EVENTS_CODE = "change-events"
+"""See `System.change_events`."""
+
 
 class System(msgspec.Struct, frozen=True, kw_only=True):
     """A kind of server, with the plugins that read and write it.
@@ -17,6 +21,8 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
       first scheme.
     - `source`, `sink`: the names of the plugins that a URL selects. One of them may be empty.
     - `changes`: the source that follows its log, for `collect copy --follow`. `other_sources`: any further sources.
+    - `change_events`: for a queue, the source that mirrors the change events in it. `collect copy` sets the option
+      `detect_changes` of `source`, and uses this one instead after an error with the code "change-events".
     - `table_option`: the option in which the plugins take the name of a table. It is empty if there are no tables.
     - `path_names_table`: the path of a URL may name one table, as `--table` and `--sink-table` do.
     - `password_variable`: the environment variable in which commands look for the password. If it is empty, they take
@@ -38,6 +44,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     sink: str = ""
     changes: str = ""
     other_sources: tuple[str, ...] = ()
+    change_events: str = ""
     table_option: str = ""
     path_names_table: bool = False
     password_variable: str = ""
@@ -54,7 +61,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def sources(self) -> tuple[str, ...]:
         """The names of all its sources."""
-        return tuple(filter(None, (self.source, self.changes, *self.other_sources)))
+        return tuple(filter(None, (self.source, self.changes, self.change_events, *self.other_sources)))
 
     @property
     def default_plugin(self) -> str:

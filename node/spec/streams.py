@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.plugin.context import SITE
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
-from node.spec.addresses import has_schemas, reads_all_schemas
+from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
 from plugins.capabilities import ReadsOffsets
@@ -347,6 +347,8 @@ def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
     label = next((source[option] for option in plugin.stream_options if source.get(option)), "")
     if isinstance(label, list):
         return label[0] if len(label) == 1 and not is_stream_pattern(label[0]) else ""
+    if not label and plugin.captures_changes:
+        return find_url_table(str(source.get("url", "")))
     return str(label)
 
 

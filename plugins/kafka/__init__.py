@@ -14,7 +14,19 @@
     reader       reads the committed messages between two sets of offsets
     decoding     turns the values of messages into records
     metadata     adds the key, the offset and other properties of messages to their records
+    registry     reads Avro messages with a schema registry
+    changes      the source `kafka-changes`, which mirrors the table of a topic of change events
 
-May import the modules directly below `plugins`. The driver is in the extra `kafka`. It is imported when a plugin
-connects.
+Debezium's format of change events, in both directions:
+
+    debezium_names      the names and the special values that the writer and the reader share
+    debezium_spellings  spells the values of a column as Debezium does
+    debezium_encoder    turns a batch of changes into messages
+    debezium_columns    finds the type of a column in Debezium's schema, and parses its values
+    debezium_decoder    turns one message into a change event
+    debezium_merging    reads the events of all partitions in order
+    debezium_omitted    replaces the placeholders for values that the log has omitted
+
+May import the modules directly below `plugins`, `changes` and `http`. The driver is in the extra `kafka`. It is
+imported when a plugin connects.
 """

@@ -6,13 +6,14 @@ holds a transaction open. A change stream is one shard, including its loads, so 
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Columns,
     Permanent,
     PluginContext,
     Position,
@@ -27,10 +28,13 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
+from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
+from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.runs import build_superseded_error, rank_run
 from plugins.json_batches import to_json_batch
 from plugins.kafka.connection import KafkaConnection
+from plugins.kafka.debezium_encoder import TRUNCATION_KEY, DebeziumEncoder
 from plugins.kafka.messages import Messages, encode_plain_messages
 from plugins.kafka.options import TOPIC_NAME, KafkaOptions
 from plugins.kafka.state import Key, StateTopic, StoredPosition
@@ -50,6 +54,18 @@ _ILLEGAL_CHARACTER = re.compile(r"[^A-Za-z0-9._-]")
 class KafkaSinkOptions(KafkaOptions, kw_only=True):
     """Where to write."""
 
+    format: Annotated[
+        Literal["debezium", "json"] | None,
+        about(
+            "`debezium`: change events. `json`: one flat object for each record. Default: `debezium` for the changes "
+            "of PostgreSQL and MySQL, otherwise `json`.",
+            "json",
+        ),
+    ] = None
+    topic_prefix: Annotated[
+        str,
+        about("Debezium's `topic.prefix`: change events go to `PREFIX.SCHEMA.TABLE`. Default: the database.", "shop"),
+    ] = ""
     partitions: Annotated[
         Annotated[int, msgspec.Meta(ge=1)] | None,
         about("Partitions of each topic that the sink creates. Default: `num.partitions` of the broker.", 6),
@@ -66,23 +82,27 @@ class KafkaSinkOptions(KafkaOptions, kw_only=True):
         super().__post_init__()
         if not TOPIC_NAME.fullmatch(self.state_topic) or self.state_topic == self.topic:
             raise InvalidOption("state_topic", "must name a valid topic of its own", remedy="choose another name")
+        if self.topic_prefix and (self.format == "json" or not TOPIC_NAME.fullmatch(self.topic_prefix)):
+            raise InvalidOption("topic_prefix", "must be the start of a topic's name, for the format debezium")
 
 
 class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     """Messages to Kafka topics, in transactions. Tested against Apache Kafka."""
 
     operational_options = LOGIN | {"partitions", "topic_config"}
-    defining_options = frozenset({"url", "topic", "state_topic"})
+    defining_options = frozenset({"url", "topic", "state_topic", "format", "topic_prefix"})
     modes = frozenset({"append", "upsert"})
     stream_options = ("url", "topic")
     typed = True
     is_append_only = True
+    publishes_changes = True
     upserts_by_default = False
     separates_sites = True
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._kafka = KafkaConnection(context)
+        self._encoder = DebeziumEncoder(self.options.topic_prefix, context)
         self._state: StateTopic | None = None
         self._writer: TransactionalWriter | None = None
         self._rules: dict[str, TopicRules] = {}
@@ -164,17 +184,35 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         """Raise RecordsRefused for the records that have no message."""
         stream = batch.stream or self._shard.stream
         topic = (self.options.topic or "{stream}").replace("{stream}", stream)
+        if self.options.format != "json" and batch.change and (origin := batch.change.origin):
+            name = topic if self.options.topic else self._encoder.name_topic(origin)
+            return self._encoder.encode_batch(batch, _ILLEGAL_CHARACTER.sub("_", name))
+        self._require_plain_format(batch)
         key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
-        records = to_json_batch(batch, self.context.count_changed_values).records
+        records = to_json_batch(_drop_event_details(batch), self.context.count_changed_values).records
         return encode_plain_messages(topic, records, batch.records, key)
+
+    def _require_plain_format(self, batch: Batch) -> None:
+        """Raise an error unless the task accepts flat objects. They must not get among change events."""
+        if self.options.format == "json":
+            return
+        if not self._shard.changes and {CHANGE, TABLE, SEQUENCE} <= {*list_batch_fields(batch)}:
+            problem = "a change cannot be sent later than the other changes of its row"
+            remedy = "load its table again with --full-refresh; to send a stored history as it is, set format to json"
+            raise Permanent(problem, code="format", remedy=remedy)
+        if self.options.format or self.options.topic_prefix:
+            problem = "the format debezium needs the log of PostgreSQL or MySQL, read without a site"
+            raise Permanent(problem, code="options", remedy="remove format and topic_prefix from the sink")
 
     async def _prepare_messages(self, batch: Batch) -> tuple[Messages, int]:
         """Encode a batch, and create its topic. Returns the messages and their size, if the topic accepts them all."""
         messages = self._encode(batch)
         messages = messages._replace(topic=self._choose_topic(messages.topic, batch.stream))
         rules = await self._prepare_topic(messages.topic)
-        sizes = messages.list_sizes()
         needs_keys = "compact" in rules.policy
+        if needs_keys and messages.to_all_partitions:
+            messages = messages._replace(keys=[TRUNCATION_KEY])
+        sizes = messages.list_sizes()
         if max(sizes, default=0) + MESSAGE_OVERHEAD > rules.max_bytes or (needs_keys and None in messages.keys):
             refusals = [
                 (index, refusal)
@@ -285,6 +323,15 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if self._state is None or self._state.scope != scope:
             self._state = StateTopic(self._kafka, self.options.state_topic, scope)
         return self._state
+
+
+def _drop_event_details(batch: Batch) -> Batch:
+    """Remove the fields that only change events use."""
+    if batch.change is None or isinstance(batch.records, Columns):
+        return batch
+    details = (OLD_ROW, LOG_POSITION)
+    records = [{name: record[name] for name in record if name not in details} for record in batch.records]
+    return msgspec.structs.replace(batch, records=records)
 
 
 def _list_positions(state: StateTopic) -> list[tuple[str, StoredPosition]]:

@@ -30,13 +30,15 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.system import CHANGE_EVENTS_CODE
 from plugins.capabilities import ReadsOffsets
 from plugins.kafka.connection import KafkaConnection
+from plugins.kafka.debezium_decoder import DebeziumDecoder
 from plugins.kafka.decoding import MessageDecoder, infer_schema
 from plugins.kafka.metadata import MetadataFields, Property
 from plugins.kafka.offsets import TopicOffsets, TopicRange, choose_range, plan_shards
-from plugins.kafka.options import KafkaOptions
 from plugins.kafka.reader import OffsetReader
+from plugins.kafka.registry import NO_REGISTRY, RegistryOptions, SchemaRegistry, is_avro
 from plugins.messages import MessageFormat
 from plugins.option_kinds import LOGIN
 
@@ -48,12 +50,14 @@ MIN_SAMPLED_OFFSETS = 5000
 """The plan infers types from this many messages, if the run has at least so many offsets. Otherwise the sinks do."""
 MAX_COUNTED_TOPICS = 20
 """Counting the records of a topic takes four requests."""
+DETECTION_MESSAGES = 10
+"""How many of a topic's first messages are checked for being change events."""
 GROUP_TIMEOUT = 10.0
 """Seconds for which a commit waits for the offsets of the consumer group."""
 TOMBSTONE = "a tombstone, which is a message without a value"
 
 
-class KafkaSourceOptions(KafkaOptions, kw_only=True):
+class KafkaSourceOptions(RegistryOptions, kw_only=True):
     """What to read. Without a topic, it reads all topics whose names do not begin with `_`, each as a stream."""
 
     format: MessageFormat = "json"
@@ -72,6 +76,9 @@ class KafkaSourceOptions(KafkaOptions, kw_only=True):
             "warehouse-orders",
         ),
     ] = ""
+    detect_changes: Annotated[
+        bool, about("Whether to stop at a change event of Debezium, which the source `kafka-changes` can mirror.", True)
+    ] = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -89,13 +96,15 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
     counted_positions = True
     columnar = True
     stream_options = ("topic",)
-    operational_options = LOGIN | {"group"}
+    operational_options = LOGIN | {"group", "detect_changes", "registry_url", "registry_auth"}
     defining_options = frozenset({"url", "topic", "format", "metadata", "initial_snapshot"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._kafka = KafkaConnection(context)
         self._metadata = MetadataFields(self.options.metadata, context)
+        self._registry = SchemaRegistry(context)
+        self._events = DebeziumDecoder(self._registry)
         self._group = ""
 
     async def shutdown(self) -> None:
@@ -109,6 +118,22 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
 
     async def check_connection(self) -> None:
         await (self._kafka.describe_topic(self.options.topic) if self.options.topic else self.list_streams())
+        if self.options.detect_changes and self.options.topic:
+            [topic] = await self._choose_ranges("", {})
+            values = await self._read_first_values(topic, DETECTION_MESSAGES)
+            if values and not self.options.registry_url and all(map(is_avro, values)):
+                raise Permanent(f"a message cannot be read: {NO_REGISTRY}", code="format")
+            await self._detect_changes(self.options.topic, values)
+
+    async def _detect_changes(self, topic: str, values: Sequence[bytes]) -> None:
+        """Raise Permanent if a value is a change event. One of several topics only gets a warning."""
+        for value in values[:DETECTION_MESSAGES]:
+            if await self._events.is_event(value):
+                problem = f"the topic {topic} has change events of Debezium"
+                if self.options.topic:
+                    remedy = 'to mirror their table, set plugin = "kafka-changes" in place of detect_changes'
+                    raise Permanent(problem, code=CHANGE_EVENTS_CODE, remedy=remedy)
+                self.context.warn(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
 
     async def list_streams(self) -> list[str]:
         if self.options.topic:
@@ -162,7 +187,14 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
 
     async def _read_sample(self, topic: TopicRange) -> Sequence[Record]:
         """Read the first messages of each partition."""
-        share = SAMPLE_MESSAGES // len(topic.end.offsets) + 1
+        values = await self._read_first_values(topic, SAMPLE_MESSAGES)
+        decoder = MessageDecoder(self.options.format, Schema(), accepts_columns=False)
+        return (await decoder.decode(values)).records
+
+    async def _read_first_values(self, topic: TopicRange, count: int) -> list[bytes]:
+        if not any(topic.count_offsets().values()):
+            return []
+        share = count // len(topic.end.offsets) + 1
         ends = {
             partition: min(end, topic.start.offsets[partition] + share) for partition, end in topic.end.offsets.items()
         }
@@ -171,8 +203,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             stack.push_async_callback(kafka.close)
             reader = OffsetReader(kafka, self.context, topic.start, replace(topic.end, offsets=ends), by_time=False)
             messages = await reader.read_messages(share * len(ends), 4 << 20)
-        decoder = MessageDecoder(self.options.format, Schema(), accepts_columns=False)
-        return (await decoder.decode([value for message in messages if (value := message.value())])).records
+        return [value for message in messages if (value := message.value())]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         request = context.request
@@ -182,7 +213,9 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         if request.mode == "incremental" and not context.is_preview:
             self._group = self.options.group or f"collect-{request.task}"
         reader = OffsetReader(self._kafka, self.context, start, end, by_time=request.needs_order)
-        decoder = MessageDecoder(self.options.format, request.schema, accepts_columns=context.accepts_columns)
+        decoder = MessageDecoder(
+            self.options.format, request.schema, accepts_columns=context.accepts_columns, registry=self._registry
+        )
         while not reader.is_done:
             offsets = reader.offsets
             messages = await reader.read_messages(context.batch_records, context.batch_bytes)
@@ -201,6 +234,8 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             messages = [message for message, value in zip(messages, values, strict=True) if value is not None]
             values = [value for value in values if value is not None]
             batch.dropped = [Dropped(TOMBSTONE, tombstones, expected=True)]
+        if self.options.detect_changes:
+            await self._detect_changes(batch.stream, values[:1])
         batch.bytes = sum(map(len, values))
         batch.records, rejected, batch.schema = await decoder.decode(values)
         batch.rejected = [

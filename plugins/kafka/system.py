@@ -7,6 +7,7 @@ SYSTEM = System(
     ports={"kafka": 9092, "kafkas": 9093},
     source="kafka",
     sink="kafka",
+    change_events="kafka-changes",
     table_option="topic",
     path_names_table=True,
     path_title="Topic",

@@ -36,8 +36,8 @@ WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "
 """`make connectors` installs their programs and runs them."""
 WITH_CLICKHOUSE = {name for name, text in TASKS.items() if 'plugin = "clickhouse"' in text}
 """`make connectors` installs its engine and runs them."""
-WITH_KAFKA = {"kafka-1"}
-"""tests/plugins/kafka runs it, where a broker is running anyway."""
+WITH_KAFKA = {"kafka-1", "debezium-1"}
+"""tests/plugins/kafka runs them, where a broker is running anyway."""
 WITH_SERVERS = (
     {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)} - WITH_CLICKHOUSE - WITH_KAFKA
 )

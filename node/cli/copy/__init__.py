@@ -13,6 +13,7 @@ follower      `--follow` for a source of changes
 repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure
+change_events chooses between the plain source of a queue and the one that mirrors change events
 functions     the Python functions of a copy
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command

@@ -15,6 +15,7 @@ from collect_node.plugin import Source
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
+from node.cli.copy.change_events import choose_event_source
 from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
 from node.cli.copy.functions import add_functions
 from node.cli.copy.samples import apply_limit
@@ -140,8 +141,10 @@ def resolve_address(role: str, address: str) -> ConnectionSpec:
         raise UsageError(f"{role}: {error}") from None
 
 
-def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry) -> DraftTask:
-    """Build the task. Its credentials become secrets. Raises UsageError."""
+def build_task(
+    arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry, *, has_events: bool = False
+) -> DraftTask:
+    """Build the task. Its credentials become secrets. Raises UsageError. `has_events`: see `change_events`."""
     arguments = _take_url_tables(arguments, connections)
     source_format = arguments.source_format or detect_member_format(connections["source"].url)
     source = _build_endpoint("source", connections["source"], source_format)
@@ -182,6 +185,8 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
+    if reads_offsets and task["source"] is source and task["sink"] is sink:
+        choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
     _add_expressions(task, arguments)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table

@@ -88,6 +88,8 @@ def _can_continue(reader: TaskReader) -> bool:
 def _has_other_settings(stored: TaskSpec, job: CopyJob) -> bool:
     """Compare the settings that may differ between two calls with the same state. Piped input has a new path."""
     given = job.task.spec
+    if stored.source.get("idle_timeout") != given.source.get("idle_timeout"):
+        return True
     return job.is_piped or (stored.steps, stored.expect.dismiss) != (given.steps, given.expect.dismiss)
 
 

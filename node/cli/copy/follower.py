@@ -14,6 +14,7 @@ from collect_node.plugin import TableError
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
+from node.cli.copy.change_events import AT_THE_END
 from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message, translate_table_refresh
@@ -81,12 +82,14 @@ class FollowDisplay(StatusDisplay):
         is_terminal: bool,
         format_drop: Callable[[str], str] | None,
         continues: bool,
+        ends_at_once: bool,
         translate: Callable[[str], str],
     ) -> None:
         super().__init__(is_terminal=is_terminal, translate=translate)
         self._node = node
         self._format_drop = format_drop
         self._continues = continues
+        self._ends_at_once = ends_at_once
         self._stopped = set[str]()
         self._deliver_files = deliver_files
         self._started = time.time()
@@ -143,7 +146,8 @@ class FollowDisplay(StatusDisplay):
             done = f"The first load is done: {written:,} rows"
             if self._continues:
                 done = "Continuing where the last call ended"
-            self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
+            if not self._ends_at_once:
+                self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
         self._loading = loading
         self._stopped = stopped
 
@@ -254,6 +258,7 @@ class Follower(Copier):
             is_terminal=self._options.shows_progress and not (self._job.spool and sys.stdout.isatty()),
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
+            ends_at_once=source.get("idle_timeout") == AT_THE_END,
             translate=self._translate,
         )
         return self._display

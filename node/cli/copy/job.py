@@ -17,6 +17,7 @@ from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default_schema
+from node.cli.copy.change_events import find_event_source
 from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
@@ -159,6 +160,8 @@ def _hash_task(table: Table, config: Config) -> str:
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
         if not load["expect"]:
             del load["expect"]
+    if isinstance(source := load.get("source"), dict) and source.get("plugin") == find_event_source(source):
+        load["source"] = {key: value for key, value in source.items() if key != "idle_timeout"}  # and so does --follow
     if digests := list_digests(config.exec, table):
         load["digests"] = digests
     return files.hash_value(load)

@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 
 import uvloop
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from collect_node.client.task_files import FORMATS
 from collect_node.client.variables import escape_variables
 from collect_node.plugin.functions import SOCKET_SUFFIX
+from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopyFailure, CopyResult
 from collect_node.schema.losses import Loss
@@ -183,11 +184,14 @@ def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         guessed = files.spool_input(arguments.source, piped := scratch / f"input{suffix}")
         arguments = dataclasses.replace(arguments, source_format=arguments.source_format or ("" if suffix else guessed))
     result.destination = connections["sink"].url.partition("?")[0]
+
+    def prepare(*, has_events: bool) -> list[CopyJob]:
+        draft = build_task(arguments, connections, registry, has_events=has_events)
+        return prepare_jobs(draft, registry, scratch, piped=piped, channel=arguments.channel)
+
     for prompts in range(MAX_PROMPTS + 1):
-        draft = build_task(arguments, connections, registry)
         try:
-            jobs = prepare_jobs(draft, registry, scratch, piped=piped, channel=arguments.channel)
-            return _run_jobs(jobs, registry, options, result, is_endless=arguments.follow)
+            return _run_jobs_for_source(prepare, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
             role = "sink" if str(error).startswith("sink") else "source"
             if error.reason != "credentials":
@@ -199,6 +203,32 @@ def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Pat
                 raise CopyFailed("; ".join(filter(None, [str(error), remedy])), error.reason) from None
             connections[role] = completed
     return None
+
+
+def _run_jobs_for_source(
+    prepare: Callable[..., list[CopyJob]],
+    registry: Registry,
+    options: CopyOptions,
+    result: CopyResult,
+    *,
+    is_endless: bool,
+) -> None:
+    """Run the jobs of `prepare`; or those of a mirror if the source has change events, as in `change_events`."""
+    jobs = prepare(has_events=False)
+    if not jobs[0].task.spec.source.get(CHANGE_EVENTS_OPTION):
+        return _run_jobs(jobs, registry, options, result, is_endless=is_endless)
+    try:
+        mirror = prepare(has_events=True)
+    except UsageError:  # as with several topics
+        mirror = []
+    if not (mirror and (mirror[0].folder / "node").exists()):
+        try:
+            return _run_jobs(jobs, registry, options, result, is_endless=is_endless)
+        except CopyFailed as error:
+            if error.reason != CHANGE_EVENTS_CODE:
+                raise
+    result.tables = []
+    return _run_jobs(prepare(has_events=True), registry, options, result)
 
 
 def _resolve_addresses(arguments: CopyArguments) -> dict[str, ConnectionSpec]:

@@ -1,0 +1,37 @@
+"""Chooses between the two sources of a queue: the one for plain messages, and the one that mirrors change events.
+
+Only the messages tell which is right. So the first call tries the plain source, which stops at a change event before
+anything is written. Later calls find the state of the mirror.
+"""
+
+from typing import Any
+
+from collect_node.plugin.system import CHANGE_EVENTS_OPTION
+from node.systems import load_systems
+from plugins.registry import Registry
+
+AT_THE_END = 0.000001
+"""The `idle_timeout` with which a source of changes ends as soon as it has caught up."""
+
+
+def find_event_source(source: dict[str, Any]) -> str:
+    """Return the source for the change events of this source's system; "" if it has none."""
+    system = load_systems().find_by_plugin(str(source.get("plugin")))
+    return system.change_events if system is not None else ""
+
+
+def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events: bool, follows: bool) -> None:
+    """Let the task mirror change events if it `has_events`, or else look for them. Options of one source select it."""
+    source = task["source"]
+    if not (name := find_event_source(source)) or CHANGE_EVENTS_OPTION in source:
+        return
+    given = source.keys() - {"plugin", "connection", "connection_url"}
+    own, plain = ({*registry.get_source(plugin).Options.__struct_fields__} for plugin in (name, source["plugin"]))
+    traits = registry.find_sink_traits(task["sink"])
+    if source["plugin"] == name or has_events or given & (own - plain):
+        source["plugin"] = name
+        source.setdefault("idle_timeout", "never" if follows else AT_THE_END)
+        task["mode"] = "incremental"
+        task.pop("schedule", None)
+    elif given <= own and task.get("mode") == "incremental" and traits is not None and traits.mirrors_changes:
+        source[CHANGE_EVENTS_OPTION] = True
