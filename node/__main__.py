@@ -4,11 +4,14 @@ import asyncio
 import contextlib
 import logging
 import os
-import signal
-import socket
 import sys
 from collections.abc import Callable, Sequence
 
+from collect_node.platform import find_unsupported
+from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
+from collect_node.platform.machine import is_root_user
+from collect_node.platform.processes import replace_process
+from collect_node.platform.sockets import send_datagram
 from node.cli.node_flags import (
     JOIN_VARIABLE,
     UPSTREAM_VARIABLE,
@@ -29,10 +32,13 @@ ROOT_WARNING = (
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 if the node cannot start."""
     flags = parse_flags(sys.argv[1:] if argv is None else argv)
+    if problem := find_unsupported("run a node"):
+        print(problem, file=sys.stderr)
+        sys.exit(2)
     tokens = {JOIN_VARIABLE: flags.join, UPSTREAM_VARIABLE: flags.settings.get("upstream.token")}
     if argv is None and (given := {name: token for name, token in tokens.items() if token is not None}):
         os.environ.update(given)
-        os.execv(sys.executable, strip_join_token(sys.orig_argv))  # noqa: S606 -- this program again
+        replace_process(strip_join_token(sys.orig_argv), os.environ)
     if flags.init or flags.check or flags.verify or flags.new_key:
         sys.exit(run_setup(flags, os.environ))
     try:
@@ -51,8 +57,6 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
 
     tune_interpreter()
 
-    import uvloop
-
     from node.files import CannotStart
     from node.membership.join_server import JoinFailed
     from node.security.join_tokens import BadToken
@@ -70,7 +74,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
         os.environ.pop(JOIN_VARIABLE, None)  # the workers need no token
         os.environ.pop(UPSTREAM_VARIABLE, None)
         config = prepare_site(config, joins=token is not None)
-        return uvloop.run(_serve_until_stopped(config, token, announce_ready, salvage=flags.salvage))
+        return run_loop(_serve_until_stopped(config, token, announce_ready, salvage=flags.salvage))
     except refusals as error:
         print(f"collect-node: {error}", file=sys.stderr)
         return 2
@@ -108,7 +112,7 @@ async def _serve_until_stopped(
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in list_stop_signals():
-        loop.add_signal_handler(number, stop.set)
+        handle_signal(number, stop.set)
     started = await app.start()
     freeze_loaded_objects()
     schedule_garbage_sweeps(loop.call_later, MAX_NODE_SWEEP_BLOCKS)
@@ -121,7 +125,7 @@ async def _serve_until_stopped(
     sys.stdout.flush()
     if "default" not in config.roots:
         print(NO_ROOT_WARNING, file=sys.stderr)
-    if os.geteuid() == 0:
+    if is_root_user():
         structlog.get_logger().warning(ROOT_WARNING)
     notify_systemd("READY=1")
     while not (app.health.is_authoritative or stop.is_set()):  # until then, it refuses requests about unknown tasks
@@ -142,15 +146,8 @@ def notify_systemd(state: str) -> None:
     """Tell systemd the node's state, if its unit has `Type=notify`. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address.startswith(("/", "@")):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, contextlib.suppress(OSError):
-            manager.connect(address.replace("@", "\0", 1))
-            manager.send(state.encode())
-
-
-def list_stop_signals() -> list[signal.Signals]:
-    """Return the signals that stop a node. They include SIGHUP (the terminal closes) unless `nohup` ignores it."""
-    hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
-    return [signal.SIGTERM, signal.SIGINT, *hangup]
+        with contextlib.suppress(OSError):
+            send_datagram(address.replace("@", "\0", 1), state.encode())
 
 
 def configure_logging(config: Config) -> None:

@@ -1,9 +1,7 @@
 """One node, built in one pass: each part gets the finished parts that it needs."""
 
 import asyncio
-import os
 import random
-import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
@@ -13,6 +11,7 @@ import msgspec
 import zmq
 
 from collect_node.client import tokens
+from collect_node.platform.processes import stop_own_process
 from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
@@ -259,7 +258,7 @@ class NodeApp(LocalNode):
         while True:
             if not self._gate.alive or not membership.alive:
                 log.critical("a thread that guards this node has died; the node stops")
-                os.kill(os.getpid(), signal.SIGTERM)
+                stop_own_process()
                 return
             if self.stop_conditions.should_stop(joining=not self.health.synced):
                 return

@@ -2,10 +2,9 @@
 
 import time
 
+from collect_node.platform.machine import read_boottime
 
-def read_boottime() -> float:
-    """Read the clock for all durations, in seconds. It keeps running while the machine is suspended."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+__all__ = ["read_boottime", "read_wall_ms"]
 
 
 def read_wall_ms() -> int:

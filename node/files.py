@@ -6,13 +6,13 @@ An older version then refuses the directory and changes nothing.
 A directory gets the new format when the whole mesh is upgraded, so a node can be downgraded until then.
 """
 
-import fcntl
 import functools
 import os
 import re
 import shutil
 from pathlib import Path
 
+from collect_node.platform.files import get_permissions, is_own_file, lock_file, open_descriptor
 from state.storage.durable import replace_file
 
 FORMAT = 4
@@ -55,13 +55,13 @@ class DataDirectory:
             require_directory_format(path)  # a refused directory keeps its permissions, and gets no lock file
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
             _make_folder_private(path)
-            self._fd = os.open(path / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+            self._fd = open_descriptor(path / "lock", os.O_CREAT | os.O_RDWR)
         except FileExistsError:
             raise _build_data_dir_error(path, "it is not a folder") from None
         except OSError as error:
             raise _build_data_dir_error(path, str(error.strerror)) from None
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._fd, waits=False)
         except OSError:
             os.close(self._fd)
             raise CannotStart(f"{path} is in use by another collect-node; give this one its own --data-dir") from None
@@ -100,9 +100,9 @@ def _make_folder_private(path: Path) -> None:
     CannotStart if other users can write there and this user cannot change it.
     """
     info = path.stat()
-    if info.st_uid == os.geteuid():
+    if is_own_file(info):
         path.chmod(info.st_mode & 0o700)
-    elif info.st_mode & 0o002:
+    elif get_permissions(info) & 0o002:
         raise _build_data_dir_error(path, "every user of this host can write there")
 
 

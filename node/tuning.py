@@ -3,10 +3,11 @@
 import gc
 import math
 import os
-import resource
 import sys
 import time
 from collections.abc import Callable
+
+from collect_node.platform.processes import can_fork, read_open_file_limits
 
 MIN_OPEN_FILES = 128
 """Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
@@ -27,8 +28,8 @@ def check_open_file_limit() -> None:
     """Raise CannotStart if this process cannot open as many files as every node needs."""
     from node.files import CannotStart
 
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit != resource.RLIM_INFINITY and limit < MIN_OPEN_FILES:
+    _, limit = read_open_file_limits()
+    if limit is not None and limit < MIN_OPEN_FILES:
         raise CannotStart(
             f"this process can open {limit} files (ulimit -Hn), but a node needs at least {MIN_OPEN_FILES}, or 8192 "
             "if outsiders can reach its ports: raise the limit (LimitNOFILE in its systemd unit)"
@@ -83,21 +84,15 @@ def tune_arrow() -> None:
 def allow_forking() -> None:
     """Declare that this process is a command that has just started, and not a program that has called one."""
     global _may_fork  # noqa: PLW0603 -- a fact about the process
-    _may_fork = sys.platform == "linux"
+    _may_fork = True
 
 
 def claim_fork() -> bool:
-    """Check whether workers may be forked now. That is so at most once, since a child inherits all that ran before.
-
-    The process must have a single thread: a child would wait for ever for a lock that another thread held.
-    """
+    """Check whether workers may be forked now. That is so at most once, since a child inherits all that ran before."""
     global _may_fork  # noqa: PLW0603 -- a fact about the process
     is_allowed = _may_fork
     _may_fork = False
-    try:
-        return is_allowed and len(os.listdir("/proc/self/task")) == 1  # noqa: PTH208 -- pathlib is slow to import
-    except OSError:
-        return False
+    return is_allowed and can_fork()
 
 
 def freeze_loaded_objects() -> None:

@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from collect_node.platform.sockets import describe_errno
 from collect_node.plugin import CollectError, Permanent, Retryable, context
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 
@@ -32,8 +33,6 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 PROBE_TIMEOUT = 5.0
 """Seconds to wait for one address of a host, before the next is tried."""
-KEEPALIVE = {"TCP_KEEPIDLE": 20, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-"""Probe after 20 idle seconds, then every 5 seconds, 4 times: a dead peer is noticed after 40 seconds."""
 METADATA_ADDRESS = "a cloud metadata address"
 _BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
     (ipaddress.ip_network(network), reason)
@@ -265,22 +264,10 @@ async def resolve_host(network: context.Network | None, host: str, port: int) ->
     return last
 
 
-def enable_keepalive(connection: socket.socket) -> None:
-    """Turn on TCP keepalive, with the timing of `KEEPALIVE` where the platform supports it.
-
-    The probes keep firewalls from forgetting an idle connection. If the peer is gone, the connection fails with an
-    error, where a read would otherwise wait until its deadline.
-    """
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in KEEPALIVE.items():
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
 def describe_os_error(error: OSError) -> str | None:
     """Return the operating system's error text, without the wording that the event loop adds."""
     number = error.errno or 0
-    return os.strerror(number) if number > 0 and not isinstance(error, ssl.SSLError) else error.strerror
+    return describe_errno(number) if number > 0 and not isinstance(error, ssl.SSLError) else error.strerror
 
 
 def explain_certificate_error(server: str, error: object, remedy: str = CA_REMEDY) -> Permanent | None:

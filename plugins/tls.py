@@ -1,11 +1,8 @@
 """Gives the TLS files of a connection, which are stored as their contents, to the drivers."""
 
-import contextlib
-import os
 import ssl
-import tempfile
-from collections.abc import Iterator
 
+from collect_node.platform.files import open_as_file
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import TlsFiles
 
@@ -43,19 +40,6 @@ def load_tls_files(context: ssl.SSLContext, files: TlsFiles) -> None:
 
 def join_client_files(files: TlsFiles) -> str:
     return f"{files.cert or ''}\n{files.key or ''}"
-
-
-@contextlib.contextmanager
-def open_as_file(text: str) -> Iterator[str]:
-    """Yield a private path with this text, for libraries that only read files. On Linux it never reaches a disk."""
-    if hasattr(os, "memfd_create") and os.access("/proc/self/fd", os.R_OK):
-        with os.fdopen(os.memfd_create("tls"), "w") as file:
-            print(text, file=file, flush=True)
-            yield f"/proc/self/fd/{file.fileno()}"
-    else:
-        with tempfile.NamedTemporaryFile("w") as named:
-            print(text, file=named, flush=True)
-            yield named.name
 
 
 def build_plain_scheme_error(scheme: str) -> Permanent:

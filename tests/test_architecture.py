@@ -36,10 +36,16 @@ ROOMS = (
 """A room may import what stands before it, never what stands after it."""
 
 LAYERS = {
-    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl", "pyarrow", "yaml", "typing_extensions"),  # for mypy
+    "collect_node": (
+        "collect_node", "aiohttp", "msgspec", "yarl", "pyarrow", "yaml", "uvloop",
+        "typing_extensions",  # for mypy
+    ),
     "gossip": ("gossip", "msgspec"),
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
-    "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
+    "state": (
+        "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
+        "xxhash",
+    ),
     "plugins": (
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
@@ -52,7 +58,7 @@ LAYERS = {
     "node": (
         "collect_node", "jwt", "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
-        "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
+        "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography", "redis",
         "aiormq", "pamqp", "pymongo", "asyncssh",
     ),
@@ -124,7 +130,9 @@ def test_a_core_is_pure(path: Path) -> None:
     """No clock, disk, network, thread or chance of its own; `random.Random` is a type of what is handed in."""
     reached = {module for module, _ in list_imports(path) if module.split(".")[0] in IMPURE_MODULES}
     reached |= {
-        module for module, _ in list_imports(path) if is_below(module, ("node.clock", "node.files", "state.storage"))
+        module
+        for module, _ in list_imports(path)
+        if is_below(module, ("collect_node.platform", "node.clock", "node.files", "state.storage"))
     }
     assert not reached, f"imports {sorted(reached)}"
     tree = ast.parse(path.read_text(encoding="utf-8"))
@@ -347,6 +355,47 @@ def test_conditional_expressions_are_not_nested() -> None:
         if isinstance(node, ast.IfExp) and sum(isinstance(inner, ast.IfExp) for inner in ast.walk(node)) > 1
     ]
     assert not wrong, "\n".join(wrong)
+
+
+PLATFORM_MODULES = (
+    "_winapi", "ctypes", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty", "uvloop", "winreg",
+)  # fmt: skip
+PLATFORM_NAMES = re.compile(
+    r"sys\.platform|time\.(clock_gettime|CLOCK_\w+|pthread_\w+)|socket\.(AF_UNIX|TCP_(KEEP\w+|USER_TIMEOUT))"
+    r"|os\.(name|f(data)?sync|p(read|write)|fork|exec\w+|kill(pg)?|get(e?[ug]id|pgrp)|sched_\w+|memfd_create|set_blocking"
+    r"|O_(CLOEXEC|DIRECTORY|NOFOLLOW|NONBLOCK))|signal\.(SIG(?!INT|TERM|_)[A-Z0-9]+|setitimer|alarm|pthread_\w+)"
+)
+PLATFORM_METHODS = {"add_signal_handler", "create_unix_connection", "create_unix_server"}
+PLATFORM_ARGUMENTS = {"dir_fd", "src_dir_fd", "dst_dir_fd", "pass_fds", "preexec_fn", "start_new_session"}
+
+
+def is_platform_call(node: ast.AST) -> bool:
+    match node:
+        case ast.Import(names):
+            return any(is_below(alias.name, PLATFORM_MODULES) for alias in names)
+        case ast.ImportFrom(str(module), names):
+            return is_below(module, PLATFORM_MODULES) or any(
+                PLATFORM_NAMES.fullmatch(f"{module}.{alias.name}") for alias in names
+            )
+        case ast.Attribute(ast.Name(owner), name) if PLATFORM_NAMES.fullmatch(f"{owner}.{name}"):
+            return True
+        case ast.Attribute(_, name):
+            return name in PLATFORM_METHODS
+        case ast.keyword(argument):
+            return argument in PLATFORM_ARGUMENTS
+        case ast.Constant(str(text)):
+            return re.match(r"/(proc|sys)(/|$)", text) is not None
+    return False
+
+
+def test_calls_that_depend_on_the_operating_system_have_one_home() -> None:
+    """They belong in `collect_node.platform`. The resolver of Kafka calls a library, not the system."""
+    wrong = [
+        f"{format_path(path)}: {ast.unparse(node)}"
+        for path, node in walk_product()
+        if is_platform_call(node) and path.parent != ROOT / "collect_node" / "platform"
+    ]
+    assert wrong == ["plugins/kafka/resolver.py: import ctypes"]
 
 
 @pytest.mark.parametrize("system", [b"clickhouse", b"kafka"])

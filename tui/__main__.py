@@ -7,6 +7,8 @@ import sys
 
 import msgspec
 
+from collect_node.platform import find_unsupported
+from collect_node.platform.processes import prepare_command
 from tui.watcher import Mesh
 
 
@@ -16,6 +18,8 @@ def main() -> int:
     parser.add_argument("--readonly", action="store_true", help="no key changes anything")
     parser.add_argument("--once", action="store_true", help="print one frame and exit")
     arguments = parser.parse_args()
+
+    prepare_command()
 
     from rich.console import Console
 
@@ -30,6 +34,9 @@ def main() -> int:
         meshes = [Mesh("mesh", urls, os.environ.get("COLLECT_TOKEN"))]
     if arguments.once:
         return asyncio.run(print_single_frame(meshes, console))
+    if problem := find_unsupported("show the live view"):
+        sys.stderr.write(f"{problem}, or print one frame with --once\n")
+        return 2
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         sys.stderr.write("the live view needs a terminal; --once prints one frame\n")
         return 2

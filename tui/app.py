@@ -4,8 +4,6 @@ import asyncio
 import os
 import re
 import sys
-import termios
-import tty
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from operator import attrgetter
@@ -16,6 +14,7 @@ from msgspec.structs import replace
 from rich.console import Console, RenderableType
 from rich.live import Live
 
+from collect_node.platform.terminal import read_single_keys
 from tui.frame import render_frame
 from tui.keys import Quit, handle_key
 from tui.view import ControlCommand, UiState, build_tab
@@ -192,9 +191,5 @@ def open_keyboard() -> Iterator[Callable[[], list[str] | None]]:
     None once the terminal is gone.
     """
     fd = sys.stdin.fileno()
-    before = termios.tcgetattr(fd)
-    try:
-        tty.setcbreak(fd)
+    with read_single_keys(fd):
         yield lambda: parse_keys(data) if (data := os.read(fd, 256)) else None
-    finally:
-        termios.tcsetattr(fd, termios.TCSADRAIN, before)

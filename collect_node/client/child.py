@@ -3,7 +3,6 @@
 import contextlib
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.client.errors import NotInstalled
+from collect_node.platform.processes import ask_to_stop, kill_process_group, start_child
 from collect_node.schema.channel import HEADER, FrameKind, format_caller_address
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult
 
@@ -59,13 +59,13 @@ class CopyProcess:
         self._arguments = open(writer, "wb", buffering=0)  # noqa: PTH123, SIM115 -- `close` closes it
         try:
             child_socket.setblocking(True)
-            self._child = subprocess.Popen(  # noqa: S603 -- the project's own command
+            self._child = start_child(
                 [*command, ARGUMENTS_FROM_STDIN],
+                child_socket,
                 stdin=reader,
                 stdout=subprocess.PIPE,
                 stderr=None if progress else subprocess.PIPE,
-                start_new_session=True,
-                pass_fds=[child_socket.fileno()],
+                is_detached=True,
             )
         except BaseException:
             self._close_files()
@@ -145,12 +145,11 @@ class CopyProcess:
             return
         try:
             if not self._has_ended.is_set():
-                self._child.terminate()
+                ask_to_stop(self._child, self._arguments.close)
                 self._has_ended.wait(STOP_TIMEOUT)
         finally:
             if not self._has_ended.is_set():
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self._child.pid, signal.SIGKILL)
+                kill_process_group(self._child.pid)
                 self._child.wait()
             self._close_files()
 

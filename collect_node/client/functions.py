@@ -1,7 +1,7 @@
 """Lets `collect copy` call the functions of this process, such as lambdas, closures and those of a notebook.
 
 The functions are not sent, so they may use open connections and other objects that exist only here. Each is served
-by a thread at a Unix socket in a private folder. A request is None, for a description of the function, a list of rows,
+by a thread at a socket in a private folder. A request is None, for a description of the function, a list of rows,
 or an Arrow table. The functions are called one at a time.
 
 The name of a socket ends with a digest of its function. It becomes part of the copy, so that a call with other code
@@ -15,7 +15,6 @@ import hashlib
 import inspect
 import re
 import socket
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
@@ -23,6 +22,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from collect_node.client.errors import InvalidInput
+from collect_node.platform.sockets import PrivateListener, connect_privately, create_socket_folder
 from collect_node.plugin.functions import (
     LIBRARY_FOLDERS,
     SOCKET_SUFFIX,
@@ -34,8 +34,6 @@ from collect_node.plugin.functions import (
 )
 
 Function = Callable[[Any], Any]
-MAX_FOLDER_LENGTH = 50
-"""Characters of the temporary folder. The path of a socket has at most 104 on macOS."""
 _CONSTANT_CLASSES = (str, bytes, int, float, complex, Decimal, type(None), re.Pattern)
 
 _earlier_digests: dict[str, str] = {}
@@ -49,9 +47,8 @@ def serve_functions(transform: Function | str | Sequence[Function | str]) -> Ite
     if all(isinstance(step, str) for step in steps):
         yield list(map(str, steps))
         return
-    parent = tempfile.gettempdir() if len(tempfile.gettempdir()) <= MAX_FOLDER_LENGTH else "/tmp"  # noqa: S108 -- only its parent
     lock = threading.Lock()
-    with tempfile.TemporaryDirectory(prefix="collect-", dir=parent) as folder, contextlib.ExitStack() as stack:
+    with create_socket_folder() as folder, contextlib.ExitStack() as stack:
         yield [
             step if isinstance(step, str) else stack.enter_context(_serve_function(step, f"{folder}/{index}", lock))
             for index, step in enumerate(steps)
@@ -68,27 +65,23 @@ def _serve_function(function: Any, prefix: str, lock: threading.Lock) -> Iterato
     digest = _earlier_digests.get(digest, digest)
     address = f"{prefix}-{digest}{SOCKET_SUFFIX}"
     stopped = threading.Event()
-    listener = socket.socket(socket.AF_UNIX)
-    listener.settimeout(None)
-    listener.bind(address)
-    listener.listen()
+    listener = PrivateListener(address)
     threading.Thread(target=_answer_requests, args=(listener, local, lock, stopped), daemon=True).start()
     try:
         yield address
     finally:
         stopped.set()
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(address)  # wakes the thread
+        with contextlib.suppress(OSError):
+            connect_privately(address).close()  # wakes the thread
         _earlier_digests[hash_function(function)] = digest
 
 
 def _answer_requests(
-    listener: socket.socket, function: LocalFunction, lock: threading.Lock, stopped: threading.Event
+    listener: PrivateListener, function: LocalFunction, lock: threading.Lock, stopped: threading.Event
 ) -> None:
-    with listener:
+    with contextlib.closing(listener):
         while not stopped.is_set():
-            with contextlib.suppress(OSError, ValueError), listener.accept()[0] as connection, lock:
-                connection.settimeout(None)  # the caller may have set a default
+            with contextlib.suppress(OSError, ValueError), listener.accept() as connection, lock:
                 _answer_request(connection, function, receive_message(connection))
 
 

@@ -18,16 +18,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
+from collect_node.platform.folders import FolderHandle
+from collect_node.platform.paths import fold_name, to_portable_path
+
 MAX_LINKS = 40
 SEARCH_TIMEOUT = 60.0
 """The time limit of `Tree.find_files`, in seconds."""
 WORK_FOLDERS = ("_temporary", "_delta_log", "_spark_metadata", "_commits")
 """Spark, Delta Lake and the file sinks keep unfinished files and logs there. Wildcards treat these names as hidden."""
 _WILDCARD = re.compile(r"[*?\[]")
-_FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK  # opening a pipe must not wait for a writer
-
-
 DATA_DIR_FILES = ("cluster.key", "archive.sqlite")
 """A folder with these files is the data directory of a node. No task may enter it."""
 RESERVED_NAMES = ("cluster.key", "node.toml")
@@ -41,10 +40,10 @@ class OutsideRoot(PermissionError):
 class OpenFolder:
     """An open folder. No method opens anything through a link. All raise OSError. Names have one part."""
 
-    def __init__(self, descriptor: int, private: Sequence[Path] = ()) -> None:
-        self.descriptor = descriptor
+    def __init__(self, handle: FolderHandle, private: Sequence[Path] = ()) -> None:
+        self.handle = handle
         self._private = private
-        if all(os.access(name, os.F_OK, dir_fd=descriptor) for name in DATA_DIR_FILES):
+        if all(map(handle.has_entry, DATA_DIR_FILES)):
             self.close()
             raise OutsideRoot(errno.EACCES, "is the data directory of a node")
         if private and self._is_private("."):
@@ -55,15 +54,12 @@ class OpenFolder:
         self.close()
 
     def close(self) -> None:
-        """Close the folder's descriptor. A second call does nothing."""
-        descriptor = self.descriptor
-        self.descriptor = -1
-        if descriptor >= 0:
-            os.close(descriptor)
+        """Close the folder. A second call does nothing."""
+        self.handle.close()
 
     def open(self, name: str) -> IO[bytes]:
         """Open an ordinary file for unbuffered reading."""
-        descriptor = os.open(name, _FILE_FLAGS, dir_fd=self.descriptor)
+        descriptor = self.handle.open_file(name)
         try:
             file = os.fdopen(descriptor, "rb", buffering=0)
         except IsADirectoryError:
@@ -80,12 +76,12 @@ class OpenFolder:
 
     def require_changeable(self, name: str) -> None:
         """Raise `OutsideRoot` if the name is reserved, or leads to a private file."""
-        if name in RESERVED_NAMES or self._is_private(name):
+        if fold_name(name) in RESERVED_NAMES or self._is_private(name):
             raise OutsideRoot(errno.EACCES, "belongs to this node", name)
 
     def _is_private(self, name: str) -> bool:
         try:
-            status = os.stat(name, dir_fd=self.descriptor)
+            status = self.handle.read_status(name)
         except OSError:
             return False
         return any(_is_same_file(path, status) for path in self._private)
@@ -95,19 +91,18 @@ class OpenFolder:
         if make:
             self.require_changeable(name)
             with contextlib.suppress(FileExistsError):
-                os.mkdir(name, dir_fd=self.descriptor)
-                os.fsync(self.descriptor)
-        return OpenFolder(os.open(name, _FOLDER_FLAGS, dir_fd=self.descriptor), self._private)
+                self.handle.make_folder(name)
+                self.handle.sync()
+        return OpenFolder(self.handle.open_folder(name), self._private)
 
     def list_entries(self) -> Iterator[os.DirEntry[str]]:
         """Yield the files, folders and links in this folder."""
-        with os.scandir(self.descriptor) as entries:
-            yield from entries
+        yield from self.handle.list_entries()
 
     def read_link(self, name: str) -> str | None:
         """Return the target of a link; None if the name is not a link or does not exist."""
         try:
-            return os.readlink(name, dir_fd=self.descriptor)
+            return self.handle.read_link(name)
         except OSError:
             return None
 
@@ -186,7 +181,7 @@ class Tree:
         """Return the folder in which the path ends, and its last name, which is no link; "." for the folder itself."""
         if make:
             self.root.mkdir(parents=True, exist_ok=True)
-        trail = [OpenFolder(os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), self._private)]
+        trail = [OpenFolder(FolderHandle.open_root(self.root), self._private)]
         todo = collections.deque(path.split("/"))
         links = 0
         if path.startswith("/"):
@@ -214,7 +209,7 @@ class Tree:
 
     def _make_relative(self, target: str, path: str) -> str:
         """Turn the absolute target of a link into a path in the root."""
-        for root in (str(self.root), os.path.realpath(self.root)):
+        for root in map(to_portable_path, (str(self.root), os.path.realpath(self.root))):
             if target == root or target.startswith(f"{root}/"):
                 return target[len(root) + 1 :]
         raise OutsideRoot(errno.EACCES, "is a link that leads out of its root", path)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from aiohttp import web
 
+from collect_node.platform.files import get_permissions
 from collect_node.schema.access import ROLES
 from node.api.access import TokenClients, require_role, require_scope
 from node.api.context import CALLER, Caller
@@ -137,6 +138,6 @@ def read_token(path: Path) -> str:
             f"http.token_file {path} holds no token: it must be one line of at least 16 visible ASCII characters "
             f"without a space; `openssl rand -hex 32 > {path}` makes one"
         )
-    if path.stat().st_mode & 0o007:
+    if get_permissions(path.stat()) & 0o007:
         log.warning("others can read the token of the API: chmod 600 %s", path)
     return text

@@ -1,9 +1,7 @@
 """The HTTP server of a node: where it listens, and with which certificate."""
 
 import asyncio
-import contextlib
 import logging
-import resource
 import ssl
 from collections.abc import Callable
 from functools import partial
@@ -11,6 +9,7 @@ from typing import NamedTuple
 
 from aiohttp import http_exceptions, web
 
+from collect_node.platform.processes import raise_open_file_limit
 from node.address import choose_advertised_address, join_address
 from node.api.certificate import Certificate
 from node.api.connections import CONNECTIONS
@@ -56,7 +55,7 @@ class HttpServer:
         cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, max_connections: int | None = None
     ) -> "HttpServer":
         """Bind the address. Raises OSError if it cannot be used."""
-        self = cls(max_connections or min(MAX_CONNECTIONS, raise_open_file_limit() // 4))
+        self = cls(max_connections or min(MAX_CONNECTIONS, (raise_open_file_limit() or 4 * MAX_CONNECTIONS) // 4))
         self._server = await asyncio.get_running_loop().create_server(
             lambda: self._create_protocol(),  # noqa: PLW0108 -- `serve` sets it
             host,
@@ -85,16 +84,6 @@ class HttpServer:
         self._runner = None
         if runner is not None:
             await runner.cleanup()
-
-
-def raise_open_file_limit() -> int:
-    """Raise this process's open-file limit as far as allowed, and return it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-            soft = hard
-    return soft if soft != resource.RLIM_INFINITY else 4 * MAX_CONNECTIONS
 
 
 class BoundApi(NamedTuple):

@@ -27,8 +27,10 @@ May import every part of the project except `node.__main__`. A few commands work
 
 def main() -> None:
     """Entry point of `collect`."""
+    from collect_node.platform.processes import prepare_command
     from node.tuning import allow_forking, tune_interpreter
 
+    prepare_command()
     tune_interpreter()
     allow_forking()
     from node.cli.app import run_command

@@ -5,16 +5,14 @@ The docstring of a command is its `--help` text. A command returns its exit code
 
 import difflib
 import json
-import os
 import pkgutil
-import signal
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from collect_node.client.errors import InvalidInput
+from collect_node.platform.processes import stop_with_input
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT
 from node.cli.commands import COMMANDS, OVERVIEW, SUMMARIES
 from node.cli.failures import OK, USAGE, CommandError, UsageError
@@ -104,15 +102,9 @@ def _read_arguments() -> list[str]:
     if sys.argv[1:] != [ARGUMENTS_FROM_STDIN]:
         return sys.argv[1:]
 
-    def stop_with_parent() -> None:
-        while os.read(0, 1024):
-            pass
-        os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(STOP_TIMEOUT)  # the caller, which would kill a copy that hangs, is gone
-        os.kill(os.getpid(), signal.SIGKILL)
-
     words: list[str] = json.loads(sys.stdin.buffer.readline() or "[]")
-    threading.Thread(target=stop_with_parent, daemon=True).start()
+    # The caller, which would kill a copy that hangs, is gone when the input closes.
+    threading.Thread(target=stop_with_input, args=[STOP_TIMEOUT], daemon=True).start()
     return words
 
 

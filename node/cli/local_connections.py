@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import stat
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,6 +12,7 @@ from msgspec.structs import replace
 
 from collect_node.client.contexts import resolve_urls
 from collect_node.client.tokens import get_token_folder, locate_token_file
+from collect_node.platform.files import get_permissions
 from collect_node.schema.connections import ConnectionSpec
 from node.cli.failures import CommandError, UsageError
 from node.cli.inputs import load_node_config
@@ -34,7 +34,7 @@ def read_local_connections() -> dict[str, ConnectionSpec]:
     """Read the user's file. Raises UsageError if it is invalid, or if other users can read it."""
     path = locate_connections_file()
     try:
-        if stat.S_IMODE(path.stat().st_mode) & 0o077:
+        if get_permissions(path.stat()) & 0o077:
             raise UsageError(f"other users have access to the passwords in {path}; run: chmod 600 {path}")
         return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), dict[str, ConnectionSpec])
     except (FileNotFoundError, NotADirectoryError):

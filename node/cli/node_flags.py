@@ -1,7 +1,6 @@
 """The flags of `collect-node`, including those that exit without starting a node: `--init`, `--check` and others."""
 
 import argparse
-import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -10,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.platform.files import open_descriptor
 from node.config.config import KEYS, ConfigError, load_config, read_example_config
 
 JOIN_VARIABLE = "COLLECT_JOIN"
@@ -106,7 +106,7 @@ def _format_mistake_count(mistakes: int) -> str:
 
 def _write_new_file(path: Path, text: str, next_step: str, *, mode: int = 0o666) -> int:
     try:
-        with open(path, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        with open(path, "x", encoding="utf-8", opener=lambda name, flags: open_descriptor(name, flags, mode)) as file:
             file.write(text)
     except FileExistsError:
         print(f"{path} exists and was left alone; choose another name")

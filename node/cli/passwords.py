@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.platform.files import get_permissions
 from collect_node.plugin import System
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
@@ -315,7 +316,7 @@ def _read_optional_file(path: str, *, must_be_private: bool = False) -> str:
     """Return "" if the file does not exist. Warn if it exists but cannot be used."""
     try:
         file = Path(path).expanduser()
-        if must_be_private and stat.S_ISREG(mode := file.stat().st_mode) and mode & 0o077:
+        if must_be_private and stat.S_ISREG((status := file.stat()).st_mode) and get_permissions(status) & 0o077:
             print_warning(f"{file} is ignored because other users have access to it; run: chmod 600 {file}")
             return ""
         return file.read_text(errors="replace")

@@ -5,7 +5,6 @@ node dies. A node that has not read its configuration yet does not know its port
 """
 
 import contextlib
-import fcntl
 import socket
 import sys
 import time
@@ -14,6 +13,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from collect_node.client.tokens import get_token_folder
+from collect_node.platform.files import lock_file
 from collect_node.plugin.hosts import is_loopback
 
 MAX_WAIT = 300.0
@@ -28,7 +28,7 @@ def announce_start(port: int) -> Callable[[], None]:
     try:
         get_token_folder().mkdir(parents=True, exist_ok=True, mode=0o700)
         file = _get_lock_path(port).open("ab")
-        fcntl.flock(file, fcntl.LOCK_SH)
+        lock_file(file.fileno(), is_shared=True)
     except (OSError, RuntimeError):  # without a home folder, commands do not wait
         return lambda: None
     return file.close
@@ -62,7 +62,7 @@ def _get_lock_path(port: int) -> Path:
 def _is_starting(port: int) -> bool:
     try:
         with _get_lock_path(port).open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(file.fileno(), waits=False)
     except (OSError, RuntimeError) as error:
         return isinstance(error, BlockingIOError)
     return False

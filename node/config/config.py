@@ -5,7 +5,6 @@ The docstring of a section appears in the example file, and the first sentence o
 """
 
 import os
-import pwd
 import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Annotated, Any
 import msgspec
 import psutil
 
+from collect_node.platform.machine import find_home_folder
 from collect_node.plugin.context import MAX_DOWNLOAD
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plugin.options import about
@@ -636,11 +636,7 @@ def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> 
 
 def is_home_folder(folder: Path) -> bool:
     """Check whether the folder is this user's home, or holds any user's SSH keys. Tasks must not read it then."""
-    try:
-        home = Path(pwd.getpwuid(os.getuid()).pw_dir)
-    except KeyError:  # a container's user may have no passwd entry
-        home = None
-    return (folder / ".ssh").exists() or folder == home
+    return (folder / ".ssh").exists() or folder == find_home_folder()
 
 
 def _get_host_name() -> str:

@@ -9,12 +9,11 @@ while most other nodes are fit: if all are slow, the work stays where it is.
 import asyncio
 import contextlib
 import functools
-import os
-import signal
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from collect_node.platform.processes import stop_own_process
 from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
 from gossip.effects import Conflict
@@ -438,4 +437,4 @@ class StopConditions:
         if self.failure is None:
             self.failure = reason
             log.critical(reason)
-            os.kill(os.getpid(), signal.SIGTERM)
+            stop_own_process()

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.files import CAN_REPLACE_OPEN_FILES, open_descriptor, sync_data, write_at
 from node.files import CannotStart
 from state.storage.durable import replace_file
 
@@ -41,10 +42,9 @@ class LeaseFile:
         self._snapshot_size = 0
         data = path.read_bytes() if path.exists() else b""
         end = _load_records(path, data, load) if data else 0
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._fd = open_descriptor(path, os.O_RDWR | os.O_CREAT)
         if end == 0:
-            replace_file(path, _HEADER.pack(MAGIC, VERSION))
-            self._reopen()
+            self._replace_records(b"")
         else:
             os.ftruncate(self._fd, end)
             self.size = end
@@ -66,14 +66,13 @@ class LeaseFile:
             return
         self._closing.set()
         self._thread.shutdown()
-        os.close(self._fd)
+        self._close_descriptor()
 
     def _write_with_retry(self, data: bytes, done: Callable[[], None], as_snapshot: bool) -> None:  # noqa: FBT001 -- of our own submit
         while True:
             try:
                 if as_snapshot:
-                    replace_file(self.path, _HEADER.pack(MAGIC, VERSION) + data)
-                    self._reopen()
+                    self._replace_records(data)
                     self._snapshot_size = self.size
                 else:
                     self._append_and_sync(data)
@@ -88,13 +87,21 @@ class LeaseFile:
         os.ftruncate(self._fd, self.size)  # an earlier attempt may have written part of it
         offset = self.size
         while offset < self.size + len(data):
-            offset += os.pwrite(self._fd, data[offset - self.size :], offset)
-        os.fdatasync(self._fd)
+            offset += write_at(self._fd, data[offset - self.size :], offset)
+        sync_data(self._fd)
         self.size = offset
 
-    def _reopen(self) -> None:
-        fresh = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
-        os.close(self._fd)
+    def _close_descriptor(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def _replace_records(self, data: bytes) -> None:
+        if not CAN_REPLACE_OPEN_FILES:
+            self._close_descriptor()
+        replace_file(self.path, _HEADER.pack(MAGIC, VERSION) + data)
+        fresh = open_descriptor(self.path, os.O_RDWR)
+        self._close_descriptor()
         self._fd = fresh
         self.size = os.fstat(fresh).st_size
 

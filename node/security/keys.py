@@ -9,6 +9,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
+from collect_node.platform.files import get_permissions
 from gossip.identity import Boot, NodeId, derive_node_id
 from gossip.member import MAX_BOOT
 from state.storage.durable import replace_file
@@ -210,5 +211,5 @@ def peek_next_boot(data_dir: Path, above: int = 0) -> Boot:
 
 
 def _require_private_file(path: Path) -> None:
-    if path.stat().st_mode & 0o077:
+    if get_permissions(path.stat()) & 0o077:
         raise BadKey(f"{path} can be read by others: chmod 600 {path}")

@@ -4,7 +4,6 @@ Each live node examines its host and its connections, and the node that was aske
 """
 
 import asyncio
-import resource
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.processes import read_open_file_limits
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
@@ -196,7 +196,7 @@ class DoctorService(Service):
             name=facts.name,
             version=host.version,
             free_bytes=shutil.disk_usage(host.data).free,
-            most_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            most_files=read_open_file_limits()[0] or 0,
             certificate_days=_count_days_left(host.config.http.tls_cert),
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             plugins=frozenset(facts.plugins),

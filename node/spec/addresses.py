@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from collect_node.platform.paths import to_native_path, to_slashes
 from collect_node.plugin import System
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
@@ -53,6 +54,11 @@ def get_scheme(address: str) -> str:
     """Return the scheme of a URL in lower case, or "" for a path."""
     match = _SCHEME.match(address)
     return (match[1] or match[2]).lower() if match else ""
+
+
+def normalize_address(address: str) -> str:
+    """Spell a local path with `/`. Only a path of Windows changes."""
+    return address if get_scheme(address) not in ("", "file", *DATABASE_FILES) else to_slashes(address)
 
 
 def split_lake_format(address: str) -> tuple[str, str]:
@@ -152,7 +158,7 @@ def _build_server(url: str, role: str) -> dict[str, Any]:
 
 
 def _build_file(address: str, file_format: str) -> dict[str, Any]:
-    path = address[len("file://") :] if get_scheme(address) == "file" else address
+    path = to_native_path(address[len("file://") :]) if get_scheme(address) == "file" else address
     if file_format not in DATABASE_FILES:
         return {"plugin": file_format, "path": path.rstrip("/") or path}
     if get_scheme(path):

@@ -272,7 +272,7 @@ def close_connection(descriptor: int, port: int) -> bool:
             os.close(duplicate)
             raise
         with connection:
-            if connection.family != socket.AF_UNIX and connection.getsockname()[1] == port:
+            if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[1] == port:
                 connection.shutdown(socket.SHUT_RDWR)
                 return True
     return False

@@ -9,7 +9,6 @@ import collections
 import contextlib
 import os
 import re
-import signal
 import subprocess
 import tempfile
 import time
@@ -19,6 +18,8 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
+from collect_node.platform import find_unsupported
+from collect_node.platform.processes import build_child_options, kill_process_group, unblock_pipe
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
@@ -96,6 +97,8 @@ class ProgramProcess:
         self._started = time.monotonic()
 
     async def __aenter__(self) -> Self:
+        if problem := find_unsupported("run connectors and other programs"):
+            raise Permanent(problem, code="program")
         async with contextlib.AsyncExitStack() as stack:
             folder = Path(tempfile.mkdtemp(prefix="collect-"))
             guard = _spawn_guard(folder)
@@ -126,8 +129,7 @@ class ProgramProcess:
         """End the program, and look for new credentials in what it has left."""
         assert self._process.stdout is not None
         if self._process.poll() is None:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            kill_process_group(self._process.pid)
         with contextlib.suppress(OSError, ValueError):  # the pipe is empty or closed
             watcher.scan_output(os.read(self._process.stdout.fileno(), READ_BYTES) + b"\n")
         watcher.scan_output(b"\n")
@@ -215,7 +217,7 @@ class ProgramProcess:
                 stderr=subprocess.STDOUT if invocation.merges_output else subprocess.PIPE,
                 cwd=self._find_working_folder(),
                 env={**variables, "PATH": build_search_path(program), "TMPDIR": str(folder), "PYTHONUTF8": "1"},
-                start_new_session=True,
+                **build_child_options(is_detached=True),
             )
         except OSError as error:
             raise Retryable(
@@ -293,7 +295,7 @@ def _spawn_guard(folder: Path) -> "subprocess.Popen[bytes]":
         stderr=subprocess.DEVNULL,
         env={"PATH": os.defpath},
         bufsize=0,
-        start_new_session=True,
+        **build_child_options(is_detached=True),
     )
 
 
@@ -327,7 +329,7 @@ class _Pipe(asyncio.ReadTransport):
         self._pipe = pipe
         self._reader = reader
         self._loop = asyncio.get_running_loop()
-        os.set_blocking(pipe.fileno(), False)
+        unblock_pipe(pipe.fileno())
         reader.set_transport(self)
         self.resume_reading()
 

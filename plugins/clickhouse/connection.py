@@ -11,11 +11,12 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
 from collect_node.schema.connections import TlsFiles
 from plugins.clickhouse.system import SYSTEM
-from plugins.net import enable_keepalive, explain_certificate_error, get_route, resolve_host
+from plugins.net import explain_certificate_error, get_route, resolve_host
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from collect_node.platform.processes import is_suspended
 from collect_node.plugin import Permanent
 
 if TYPE_CHECKING:
@@ -195,7 +196,6 @@ def quote_text(text: str) -> str:
 def _describe_holder(message: str) -> str:
     if (match := _HOLDER.search(message)) is None:
         return "another program"
-    with contextlib.suppress(OSError):
-        if "(stopped)" in Path(f"/proc/{match[2]}/status").read_text(errors="replace"):
-            return f"the suspended process {match[1]}"
+    if is_suspended(int(match[2])):
+        return f"the suspended process {match[1]}"
     return match[1]

@@ -12,8 +12,9 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 from yarl import URL
 
+from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin.hosts import normalize_host
-from plugins.net import NetworkRules, Route, enable_keepalive, require_valid_host
+from plugins.net import NetworkRules, Route, require_valid_host
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 CONNECT_TIMEOUT = 10.0

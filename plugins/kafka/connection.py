@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
+from collect_node.platform import find_unsupported
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.kafka.options import KafkaOptions, build_client_config
@@ -260,6 +261,8 @@ class KafkaConnection:
             raise failures[0]
 
     def _create_client(self, kind: Callable[[dict[str, Any]], T], settings: dict[str, Any]) -> T:
+        if problem := find_unsupported("use Kafka"):  # `attach_brokers` would not find its functions
+            raise Permanent(problem, code="options")
         config = build_client_config(self._options, get_route(self._context.network).tls, settings)
         with self.translate_errors():
             client = kind(config | {"error_cb": self._faults.note_error})

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from collect_node.platform.files import open_as_file
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
@@ -22,7 +23,7 @@ from plugins.net import (
     resolve_host,
 )
 from plugins.option_decoding import find_nearest_name
-from plugins.tls import create_client_context, join_client_files, open_as_file
+from plugins.tls import create_client_context, join_client_files
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

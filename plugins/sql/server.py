@@ -11,14 +11,14 @@ import abc
 import asyncio
 import contextlib
 import re
-import socket
 from collections.abc import AsyncIterator
 from typing import Self, cast
 
 from msgspec.structs import replace
 
+from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.plugin import CollectError, Retryable
-from plugins.net import enable_keepalive, explain_certificate_error
+from plugins.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings
@@ -178,5 +178,4 @@ def detect_dead_peer(transport: asyncio.BaseTransport) -> None:
     with contextlib.suppress(OSError):  # it has failed already, and the next call reports that
         connection = transport.get_extra_info("socket")
         enable_keepalive(connection)
-        if hasattr(socket, "TCP_USER_TIMEOUT"):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, MAX_UNACKNOWLEDGED_MS)
+        limit_unacknowledged_time(connection, MAX_UNACKNOWLEDGED_MS)

@@ -22,6 +22,8 @@ from typing import Annotated, Any, Self, TypeVar
 
 import msgspec
 
+from collect_node.platform.files import configure_sqlite
+from collect_node.platform.paths import to_sqlite_uri
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
@@ -494,7 +496,7 @@ class Sqlite(Database):
                 self._file.parent.mkdir(parents=True, exist_ok=True)
             mode = "rwc" if self._writes else "ro"
             db = sqlite3.connect(
-                f"{self._file.as_uri()}?mode={mode}",
+                f"{to_sqlite_uri(self._file)}?mode={mode}",
                 uri=True,
                 timeout=BUSY_TIMEOUT,
                 isolation_level=None,
@@ -504,6 +506,7 @@ class Sqlite(Database):
             if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
                 db.close()
                 raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
+            configure_sqlite(db)
             db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
             if not self._writes:
                 db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)

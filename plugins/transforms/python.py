@@ -8,12 +8,12 @@ Key. The transform promises that the primary key survives, and checks that on ev
 or repeats it, a task that upserts by this key stops. Any other task goes on without a primary key.
 """
 
-import socket
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
+from collect_node.platform.sockets import connect_privately
 from collect_node.plugin import (
     Batch,
     Permanent,
@@ -86,9 +86,7 @@ class CallerFunction:
 
     def _send_request(self, argument: Any) -> Any:
         try:
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(None)
-                connection.connect(self._address)
+            with connect_privately(self._address) as connection:
                 send_message(connection, argument)
                 return receive_message(connection)
         except TypeError as error:

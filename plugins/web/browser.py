@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from multidict import CIMultiDict
 from yarl import URL
 
+from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
@@ -210,7 +211,7 @@ class Browser:
         }
         try:
             try:
-                browser = await chromium.launch(chromium_sandbox=os.geteuid() != 0, **settings)
+                browser = await chromium.launch(chromium_sandbox=not is_root_user(), **settings)
             except Error:
                 browser = await chromium.launch(**settings)
                 self.warn_once("sandbox", "Chromium runs without its sandbox, which this host does not permit")

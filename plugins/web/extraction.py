@@ -8,13 +8,12 @@ import contextlib
 import functools
 import itertools
 import re
-import signal
-import threading
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from collect_node.platform.processes import limit_cpu_seconds
 from collect_node.plugin import Permanent, Record
 from plugins.web.options import CrawlOptions, is_url_pattern
 from plugins.web.selectors import AnySelector, FieldSelector, expand_selector, is_xpath, split_attribute
@@ -177,15 +176,8 @@ def _limit_regex_time(regex: str) -> Iterator[None]:
     def interrupt(*_: object) -> NoReturn:
         raise _build_selector_error(regex, TimeoutError(f"it takes more than {MAX_REGEX_SECONDS:g} s for one text"))
 
-    if threading.current_thread() is not threading.main_thread():
+    with limit_cpu_seconds(MAX_REGEX_SECONDS, interrupt):
         yield
-        return
-    signal.signal(signal.SIGVTALRM, interrupt)
-    signal.setitimer(signal.ITIMER_VIRTUAL, MAX_REGEX_SECONDS)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
 def _build_selector_error(selector: str, error: Exception) -> Permanent:

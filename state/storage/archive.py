@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_digest
 
+from collect_node.platform.files import configure_sqlite
 from state.snapshot import StoredFact
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.log import UnreadableStorage
@@ -145,6 +146,7 @@ class Archive:
         connection.text_factory = decode_lossy_text
         connection.execute("pragma journal_mode=wal")
         connection.execute("pragma synchronous=full")
+        configure_sqlite(connection)
         connection.execute("pragma secure_delete=on")
         return connection
 

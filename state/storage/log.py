@@ -26,8 +26,9 @@ from typing import NamedTuple
 
 import xxhash
 
+from collect_node.platform.files import open_descriptor, read_at, sync_data, sync_file, sync_folder
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
-from state.storage.durable import replace_file, sync_folder
+from state.storage.durable import replace_file
 from state.storage.log_files import find_missing_files, list_log_files, shrink_manifest, write_manifest
 
 MAGIC = b"CMLOG\x00"
@@ -268,7 +269,7 @@ class Log:
         with repaired_path.open("wb") as file:
             file.write(encode_header(VERSION, number) + b"".join(map(frame_record, payloads)))
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         backup_path = path.with_suffix(".damaged")
         backup_path.unlink(missing_ok=True)
         backup_path.hardlink_to(path)
@@ -289,16 +290,16 @@ class Log:
             return
         with scan.path.open("r+b") as file:
             file.truncate(scan.end)
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     def _start_file(self, number: int) -> None:
         """Start a new file. If that raises OSError, the old one stays in use."""
         path = self._file_path(number)
-        fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        fd = open_descriptor(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND)
         start = encode_header(VERSION, number)
         try:
             _write_all_bytes(fd, start)
-            os.fsync(fd)
+            sync_file(fd)
             write_manifest(self.folder, [file_number for file_number, _ in list_log_files(self.folder)])
         except OSError:
             os.close(fd)
@@ -356,7 +357,7 @@ class Log:
         After a failed sync the kernel may have dropped the bytes, so they must not stay in the file.
         """
         try:
-            os.fdatasync(self._fd)
+            sync_data(self._fd)
         except OSError:
             self._size = self._durable_size
             self._dirty = True
@@ -373,12 +374,12 @@ class Log:
 
     def _read_record(self, location: LogLocation) -> bytes:
         if (fd := self._read_fds.get(location.file)) is None:
-            fd = self._read_fds[location.file] = os.open(self._file_path(location.file), os.O_RDONLY | os.O_CLOEXEC)
-        header = os.pread(fd, _RECORD.size, location.offset)
+            fd = self._read_fds[location.file] = open_descriptor(self._file_path(location.file), os.O_RDONLY)
+        header = read_at(fd, _RECORD.size, location.offset)
         if len(header) == _RECORD.size:
             length, kind, checksum = _RECORD.unpack(header)
             if length <= MAX_RECORD_BYTES:
-                payload = os.pread(fd, length, location.offset + _RECORD.size)
+                payload = read_at(fd, length, location.offset + _RECORD.size)
                 if len(payload) == length and _compute_checksum(kind, payload) == checksum:
                     with contextlib.suppress(Undecryptable):
                         return self._cipher.decrypt(payload)
@@ -434,7 +435,7 @@ class Log:
         if self._fd >= 0:
             with contextlib.suppress(OSError):  # a full disk costs only the CLOSED record
                 self._write_or_truncate(frame_record(b"", CLOSED))
-                os.fsync(self._fd)
+                sync_file(self._fd)
             os.close(self._fd)
             self._fd = -1
         for number in list(self._read_fds):

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from node.__main__ import list_stop_signals
+from collect_node.platform.loops import list_stop_signals
 
 
 @pytest.mark.parametrize(("handler", "obeyed"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])

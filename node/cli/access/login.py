@@ -5,7 +5,6 @@ After a sign-in, the browser brings the code back to a port on loopback (RFC 825
 
 import asyncio
 import html
-import os
 import socket
 import sys
 import webbrowser
@@ -14,6 +13,7 @@ from collections.abc import Mapping
 from collect_node import AsyncClient
 from collect_node.client.contexts import resolve_target
 from collect_node.client.tokens import get_login_file, get_token_folder
+from collect_node.platform.terminal import has_display
 from collect_node.schema.access import CreatedAccessToken, LoginCode
 from node.cli.failures import CommandError, sanitize_text
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh
@@ -116,7 +116,7 @@ async def _create_login_link(client: AsyncClient) -> str:
 
 def open_in_browser(link: str) -> None:
     """Open the link via a file that only this user can read, because other users can see a browser's arguments."""
-    if sys.platform == "linux" and not (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+    if not has_display():
         return
     file = get_token_folder() / "open.html"
     file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

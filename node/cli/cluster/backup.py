@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from collect_node import AsyncClient
+from collect_node.platform.files import open_descriptor
 from collect_node.plurals import format_count
 from collect_node.schema.backup import (
     MAX_HISTORIES,
@@ -55,7 +56,7 @@ def create_keys(file: Path, /) -> None:
 
     keys = generate_keys()
     try:
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
+        with os.fdopen(open_descriptor(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "w") as opened:
             opened.write(f"# public key: {keys.recipient}\n{keys.identity}\n")
     except OSError as error:
         raise UsageError(f"{file} cannot be created: {error.strerror}; choose another name") from None

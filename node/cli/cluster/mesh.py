@@ -12,6 +12,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, Unreachable
 from collect_node.client.contexts import ConnectionTarget, get_current_context, list_contexts, resolve_target
+from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, Node
@@ -81,7 +82,7 @@ def watch_meshes(
     sys.stdout.flush()
     # The live view replaces this process, so the command line need not import it.
     command = [sys.executable, "-P", "-m", "collect_node.launcher", "tui.__main__", *flags]
-    os.execve(sys.executable, command, environ)  # noqa: S606
+    replace_process(command, environ)
 
 
 def build_node_row(node: Node) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from msgspec.structs import replace
 
+from collect_node.platform.paths import has_drive
 from collect_node.plugin import Source
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
@@ -126,9 +127,10 @@ class DraftTask:
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
     """Look up `NAME` or `NAME:PATH`, or complete an address with the caller's user and password. Raises UsageError."""
+    address = addresses.normalize_address(address)
     name, _, path = address.partition(":")
     try:
-        is_name = re.fullmatch(NAME_PATTERN, name) and not addresses.get_scheme(address)
+        is_name = re.fullmatch(NAME_PATTERN, name) and not (addresses.get_scheme(address) or has_drive(address))
         if not is_name or (connection := find_connection(name, asks_mesh=not os.path.lexists(address))) is None:
             if is_name and role == "source" and not path and not os.path.lexists(address):
                 raise UsageError(f"{name} is neither a file nor a connection; `collect connections list` names these")

@@ -5,11 +5,11 @@ Both move data between the caller's socket (see `collect_node.schema.channel`) a
 """
 
 import asyncio
-import socket
 from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.sockets import inherit_socket
 from collect_node.plugin import CollectError, Schema
 from collect_node.schema.channel import HEADER, FrameKind
 from collect_node.schema.tasks import Task
@@ -31,7 +31,7 @@ class _Channel:
     def __init__(self, descriptor: int | None) -> None:
         assert descriptor is not None
         try:
-            self._socket = socket.socket(fileno=descriptor)
+            self._socket = inherit_socket(descriptor)
         except OSError:
             raise UsageError("this address is only for collect_node.copy and collect_node.read") from None
         self._socket.setblocking(False)

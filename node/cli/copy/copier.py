@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
@@ -592,6 +593,8 @@ class Copier:
             if files.to_local_path(sink.table.get("path")) and self._registry.locate_output(sink.table):
                 plugin = self._registry.get_file_sink(str(sink.table["plugin"]))
                 with contextlib.suppress(OSError, CollectError):
-                    plugin.discard_run(FolderRoots({files.HOST_ROOT: Path("/")}), str(sink.table["path"]), self._run)
+                    plugin.discard_run(
+                        FolderRoots({files.HOST_ROOT: FILE_SYSTEM_ROOT}), str(sink.table["path"]), self._run
+                    )
         for folder, parent in self._new_folders.items():
             files.remove_empty_folders(folder, parent)

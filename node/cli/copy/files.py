@@ -19,12 +19,14 @@ from typing import Any
 
 import msgspec
 
+from collect_node.platform.files import replace_path, sync_file, sync_folder
+from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import UsageError
 from node.spec import addresses
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
-from state.storage.durable import replace_file, sync_folder
+from state.storage.durable import replace_file
 
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
@@ -44,20 +46,31 @@ def locate_state_folder() -> Path:
 
 
 def to_node_path(path: str | Path) -> str:
-    return f"{HOST_ROOT}:{os.path.realpath(path)[1:]}"
+    return f"{HOST_ROOT}:{to_portable_path(os.path.realpath(path))[1:]}"
 
 
 def to_local_path(path: object) -> Path | None:
     """Return the file or folder that a `path` option names, or None if it is not on this host."""
     is_local = isinstance(path, str) and path.startswith(f"{HOST_ROOT}:")
-    return Path("/", str(path).removeprefix(f"{HOST_ROOT}:")) if is_local else None
+    return Path(to_native_path("/" + str(path).removeprefix(f"{HOST_ROOT}:").lstrip("/"))) if is_local else None
+
+
+def check_names(path: object) -> None:
+    """Raise UsageError if this system cannot store a file or folder at the `path` of a sink."""
+    if local := find_target(path) or to_local_path(path):
+        try:
+            for name in local.parts[1:]:
+                require_valid_name(name)
+        except OSError as error:
+            raise UsageError(f"sink {local}: {error.strerror}; choose another one") from None
 
 
 def shorten_paths(text: str) -> str:
     """Spell the paths in a text as the user would: relative to the current folder, and without work folders."""
     text = _WORK_PATH.sub(r"/\g<name>", text)
     text = text.replace(f"{to_node_path('.').rstrip('/')}/", "")
-    return re.sub(rf"(?<![\w/@.-]){HOST_ROOT}:(?![0-9]+\b|port\b| )", "/", text)
+    absolute = rf"(?<![\w/@.-]){HOST_ROOT}:(?![0-9]+\b|port\b| )([A-Za-z]:/|UNC/|)"
+    return re.sub(absolute, lambda match: to_native_path(f"/{match[1]}"), text)
 
 
 def locate_work_file(target: str | Path) -> Path:
@@ -74,7 +87,8 @@ def locate_work_file(target: str | Path) -> Path:
 def find_target(path: object) -> Path | None:
     """Return the single file that a sink with this `path` builds, or None."""
     local = to_local_path(path)
-    return Path(_WORK_PATH.sub(r"/\g<name>", str(local))) if local and _WORK_PATH.search(str(local)) else None
+    text = local.as_posix() if local else ""
+    return Path(_WORK_PATH.sub(r"/\g<name>", text)) if _WORK_PATH.search(text) else None
 
 
 def detect_lake_format(path: str) -> str:
@@ -142,7 +156,7 @@ def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> 
             with compress(file) as packed:
                 shutil.copyfileobj(plain, packed, 1 << 20)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         work.unlink()
         work = work.with_name("compressed")
     with contextlib.suppress(FileNotFoundError):
@@ -151,7 +165,7 @@ def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> 
     if is_empty:
         versions.append(hash_value([_NO_ROWS, _read_version(work)]))
     replace_file(_locate_receipt(target), " ".join(versions).encode())
-    work.replace(target)
+    replace_path(work, target)
     sync_folder(target.parent)
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,6 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.platform.files import lock_file
+from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
@@ -121,6 +122,8 @@ def prepare_jobs(
         if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
             is_moved = section is not source and "steps" not in table  # a step needs the file in its place
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
+    for sink in sinks:
+        files.check_names(sink.get("path"))
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     continues = _continues_output(table, registry)
@@ -173,15 +176,16 @@ def _name_folder(folder: Path, table: Table, task: CheckedSpec) -> Path:
 
 def _check_own_output(job: CopyJob) -> None:
     """The check of the task sees only where a single file is built, not where it goes."""
-    source = str(files.to_local_path(job.task.spec.source.get("path")))
+    source = fold_name(to_slashes(str(files.to_local_path(job.task.spec.source.get("path")))))
     for _, target in job.list_single_files():
-        if str(target) == source or matches_pattern(str(target), source):
+        written = fold_name(target.as_posix())
+        if written == source or matches_pattern(written, source):
             raise UsageError(f"sink {files.to_node_path(target)}: the source reads this file; choose another name")
 
 
 def _build_config(draft: DraftTask) -> Config:
     """Configure a node with all rights of the caller. A task file also gets the roots and programs of `node.toml`."""
-    config = load_node_config(None) if draft.file else load_config(None, {}, {}, cwd=Path("/proc"))
+    config = load_node_config(None) if draft.file else load_config(None, {}, {}, cwd=FOLDER_WITHOUT_FILES)
     config = replace(config, exec=allow_step_programs(config.exec, draft.table))
     config = replace(config, exec=allow_functions(config.exec, draft.table, draft.served))
     get = os.environ.get
@@ -198,8 +202,8 @@ def _build_config(draft: DraftTask) -> Config:
         max_download=1 << 60,
     )
     roots = {name: RootConfig(path=root.path) for name, root in config.roots.items() if draft.file}
-    roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=Path("/"))}
-    plain = load_config(None, {}, {"mesh.mdns": "false"}, cwd=Path("/proc"))
+    roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=FILE_SYSTEM_ROOT)}
+    plain = load_config(None, {}, {"mesh.mdns": "false"}, cwd=FOLDER_WITHOUT_FILES)
     node = replace(plain.node, data_dir=config.node.data_dir)
     needs_credentials = any(connection.spec.credentials for connection in draft.named)
     credentials = load_node_config(None).credentials if needs_credentials else config.credentials
@@ -236,7 +240,7 @@ def _is_below_connection(section: Table) -> bool:
 
 def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: bool) -> str:
     """Return the option `path` as the private node needs it. `is_moved`: a single file is built in a work folder."""
-    path: str = section["path"]
+    path = addresses.normalize_address(section["path"])
     if path == addresses.STANDARD_STREAM:
         return path
     suffix, compression = addresses.split_suffix(path)
@@ -361,7 +365,7 @@ def lock_job(job: CopyJob) -> Iterator[None]:
         for name, problem in names.items():
             file = stack.enter_context((folder / name).open("a+"))
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(file.fileno(), waits=False)
             except BlockingIOError:
                 holder = (folder / name).read_text() or "unknown"
                 raise CopyFailed(f"{problem} (process {holder}); wait for it, or stop it", "already-running") from None

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import dataclasses
 import errno
-import fcntl
 import functools
 import os
 import shutil
@@ -15,11 +14,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 
-import uvloop
 from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
 from collect_node.client.variables import escape_variables
+from collect_node.platform.files import lock_file, open_descriptor
+from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
 from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
@@ -156,12 +156,14 @@ def _create_scratch_folder() -> Iterator[Path]:
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     for folder in parent.glob("scratch-*"):
         with contextlib.suppress(OSError):
-            descriptor = os.open(folder / "lock", os.O_RDONLY)
-            with os.fdopen(descriptor) as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(folder)
-    with tempfile.TemporaryDirectory(prefix="scratch-", dir=parent) as name, Path(name, "new").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+            with os.fdopen(open_descriptor(folder / "lock", os.O_RDONLY)) as file:
+                lock_file(file.fileno(), waits=False)
+            shutil.rmtree(folder)
+    with (
+        tempfile.TemporaryDirectory(prefix="scratch-", dir=parent) as name,
+        os.fdopen(open_descriptor(Path(name, "new"), os.O_WRONLY | os.O_CREAT), "w") as lock,
+    ):
+        lock_file(lock.fileno())
         Path(name, "new").rename(Path(name, "lock"))
         yield Path(name)
 
@@ -291,7 +293,7 @@ def _run_jobs(
                 from node.cli.copy.repeater import Repeater
 
                 copier = Repeater
-            uvloop.run(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
+            run_loop(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
 
 
 async def run_until_signal(copy: Awaitable[None]) -> None:
@@ -305,9 +307,9 @@ async def run_until_signal(copy: Awaitable[None]) -> None:
             os._exit(INTERRUPTED)
         task.cancel()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in list_stop_signals():
         if signal.getsignal(number) is not signal.SIG_IGN:
-            asyncio.get_running_loop().add_signal_handler(number, stop_copy)
+            handle_signal(number, stop_copy)
     await copy
 
 

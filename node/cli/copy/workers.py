@@ -8,6 +8,7 @@ import selectors
 import socket
 from collections.abc import Iterator
 
+from collect_node.platform.loops import preload_loop
 from node.cli.copy.job import CopyJob
 from node.execution.workers.spawning import start_spare_worker, stop_spare_workers
 from node.spec.addresses import get_scheme
@@ -53,6 +54,7 @@ def _list_modules(job: CopyJob) -> list[str]:
 def _fork_workers(count: int, modules: list[str]) -> None:
     from node.execution.workers.worker import run_worker
 
+    preload_loop()
     freeze_loaded_objects()  # a garbage collection in a worker would copy every page that holds one
     for number in range(min(count, MAX_FORKED_WORKERS)):
         prepare = functools.partial(_preload_modules, modules=modules, delay=PRELOAD_DELAY if number else 0)

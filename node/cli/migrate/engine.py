@@ -6,10 +6,8 @@ of a killed one has committed and ended.
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -19,6 +17,8 @@ from typing import IO, Any
 import msgspec
 
 from collect_node.client.child import find_command, parse_result
+from collect_node.platform.files import lock_for_children, read_at
+from collect_node.platform.processes import build_child_options, kill_process_group
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
@@ -53,7 +53,7 @@ class CopyChild:
 
     def show_retries(self) -> None:
         """Pass on the errors after which it tries again. A change stream never gives up."""
-        data = os.pread(self._files[1].fileno(), 1 << 20, self._shown_bytes)
+        data = read_at(self._files[1].fileno(), 1 << 20, self._shown_bytes)
         lines = data[: data.rfind(b"\n") + 1]
         self._shown_bytes += len(lines)
         for line in lines.decode(errors="replace").splitlines():
@@ -76,8 +76,7 @@ class CopyChild:
             async with asyncio.timeout(STOP_TIMEOUT):
                 await self._process.wait()
         except TimeoutError:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            kill_process_group(self._process.pid)
         await self.wait()
 
 
@@ -87,17 +86,17 @@ class CopyEngine:
     def __init__(self, migration: str) -> None:
         self._folder = files.locate_state_folder() / "migrations" / migration
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._lock = os.open(self._folder, os.O_RDONLY)
+        self._locks: list[int] = []
 
     async def lock(self) -> None:
         """Wait for the children of earlier calls on this host."""
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                return fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        while (descriptor := lock_for_children(self._folder)) is None:
             await asyncio.sleep(POLL_SECONDS)
+        self._locks.append(descriptor)
 
     def close(self) -> None:
-        os.close(self._lock)
+        while self._locks:
+            os.close(self._locks.pop())
 
     def remove_state(self, name: str = "") -> None:
         """Forget the copy with this name, or all."""
@@ -109,6 +108,7 @@ class CopyEngine:
         words = ["copy", arguments.source, arguments.sink, "--yes", "--accept-new", "--output", "json"]
         words += ["--follow", "--keep-slot"] if arguments.follow else []
         words += [f"--set={setting}" for setting in arguments.settings]
+        variables = {"XDG_STATE_HOME": str(self._folder / name)}
         shows_bars = sys.stderr.isatty() and not arguments.follow
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
             process = await asyncio.create_subprocess_exec(
@@ -117,9 +117,7 @@ class CopyEngine:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=output,
                 stderr=None if shows_bars else errors,
-                env={**os.environ, "XDG_STATE_HOME": str(self._folder / name)},
-                pass_fds=[self._lock],
-                start_new_session=True,
+                **build_child_options(files=self._locks, is_detached=True, variables=variables),
             )
             child = CopyChild(process, output, errors)
             try:

@@ -6,11 +6,11 @@ import os
 import shlex
 import shutil
 import sys
-import termios
 import time
 from collections.abc import Iterable, Iterator
 from typing import Self
 
+from collect_node.platform.terminal import discard_keys, has_keyboard
 from collect_node.plurals import format_count
 from node.cli.copy.files import shorten_paths
 from node.cli.copy.follower import STATUS_SECONDS
@@ -52,7 +52,7 @@ class StepDisplay:
         print_event(text)
 
     def announce_readiness(self) -> None:
-        how = "press Enter, or run" if _has_keyboard() else "run"
+        how = "press Enter, or run" if has_keyboard() else "run"
         print_event(f"Ready to cut over. Stop the application, then {how} the same command with --cut-over.")
         self._step = "Following"
         self._rows = -1
@@ -75,18 +75,11 @@ class StepDisplay:
                 print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
 
 
-def _has_keyboard() -> bool:
-    """A job in the background would be suspended if it used the terminal."""
-    with contextlib.suppress(OSError, ValueError):
-        return sys.stdin is not None and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    return False
-
-
 @contextlib.contextmanager
 def listen_for_enter() -> Iterator[asyncio.Event]:
     """Yield an event that is set when the user presses Enter. Earlier keys do not count."""
     entered = asyncio.Event()
-    if not _has_keyboard():
+    if not has_keyboard():
         yield entered
         return
     loop = asyncio.get_running_loop()
@@ -98,7 +91,7 @@ def listen_for_enter() -> Iterator[asyncio.Event]:
                 entered.set()
         loop.remove_reader(terminal)
 
-    termios.tcflush(terminal, termios.TCIFLUSH)
+    discard_keys(terminal)
     loop.add_reader(terminal, read_line)
     try:
         yield entered

@@ -7,7 +7,6 @@ a pin cannot add another package.
 
 import asyncio
 import contextlib
-import fcntl
 import importlib.metadata
 import os
 import re
@@ -22,6 +21,8 @@ from typing import Any, NamedTuple
 import msgspec
 import psutil
 
+from collect_node.platform import find_unsupported
+from collect_node.platform.files import lock_file
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease
 from node.execution.host.programs import (
     RECORD_FILE,
@@ -72,6 +73,8 @@ class Installer:
     @contextlib.asynccontextmanager
     async def lock_environments(self) -> AsyncIterator[None]:
         """Wait for other installations of this name. Turns an OSError in the block into an InstallError."""
+        if problem := find_unsupported("install connectors"):
+            raise InstallError(problem)
         try:
             self._link.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._link.parent.mkdir(exist_ok=True)
@@ -176,7 +179,7 @@ class Installer:
 
 def _try_lock(descriptor: int) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(descriptor, waits=False)
     except BlockingIOError:
         return False
     return True

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.platform import find_isolation_problem
 from collect_node.plugin import (
     CollectContext,
     CollectRequest,
@@ -177,6 +178,8 @@ class PluginHost:
         if job.policy is None or self.sandboxes is None:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
+        if problem := find_isolation_problem():
+            raise Permanent(problem, code="tenant")
         roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)
         return replace(self, programs={}, functions={}, roots=roots, network=network, http=web.get_session)
 

@@ -4,7 +4,6 @@ A folder is declared as `[roots.NAME]` in node.toml. A task names a path as `roo
 """
 
 import contextlib
-import fcntl
 import hashlib
 import io
 import os
@@ -16,10 +15,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from collect_node.platform.files import NO_FOLLOW, lock_file, open_descriptor, sync_file, sync_folder
+from collect_node.platform.machine import read_machine_id
+from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
 from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from node.logs import get_logger
-from state.storage.durable import sync_folder
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
 DEFAULT_ROOT = "default"
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
-_MACHINE_ID = Path("/etc/machine-id")
 
 
 MARKER = ".collect-root"
@@ -56,7 +56,7 @@ class FolderRoots:
         root, relative = split_root(path)
         real = _resolve_inside_root(self._find_folder(path), relative, root)
         if (
-            real.name in RESERVED_NAMES
+            fold_name(real.name) in RESERVED_NAMES
             or any(real.is_relative_to(private.resolve()) for private in self.private)
             or is_in_data_dir(real)
         ):
@@ -175,8 +175,8 @@ def _create_marker(marker: Path) -> None:
 
 def _repair_marker(marker: Path, root_id: str) -> str:
     """Write the id in place and under a lock, so that nodes that start together all end up with the same id."""
-    with os.fdopen(os.open(marker, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+    with os.fdopen(open_descriptor(marker, os.O_RDWR | NO_FOLLOW), "r+b") as file:
+        lock_file(file.fileno())
         if repaired := _parse_marker(file.read()):
             return repaired
         file.seek(0)
@@ -190,21 +190,16 @@ def _repair_marker(marker: Path, root_id: str) -> str:
 def _write_root_id(file: BinaryIO, root_id: str) -> None:
     file.write(f"{root_id}\n".encode())
     file.flush()
-    os.fsync(file.fileno())
+    sync_file(file.fileno())
 
 
 def _read_machine_id() -> str:
     """Return the machine id, or the MAC address if the system has none."""
-    with contextlib.suppress(OSError, UnicodeDecodeError):
-        if machine_id := _MACHINE_ID.read_text(encoding="ascii").strip():
-            return machine_id
-    return f"{uuid.getnode():012x}"
+    return read_machine_id() or f"{uuid.getnode():012x}"
 
 
 def _resolve_inside_root(folder: Path, relative: str, root: str) -> Path:
-    real_root = os.path.realpath(folder)
-    real = Path(os.path.realpath(os.path.join(real_root, relative)))  # noqa: PTH118 -- an absolute path must win here
-    if not real.is_relative_to(real_root) or relative.startswith("/"):
+    if (real := resolve_below(folder, relative)) is None:
         raise _build_path_error(
             f"path {relative!r}: lies outside of root {root!r}; use a path inside it, "
             f"or declare the other folder as a root in node.toml"

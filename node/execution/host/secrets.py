@@ -16,13 +16,13 @@ import contextlib
 import hashlib
 import os
 import re
-import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from collect_node.platform.files import get_permissions
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from node.spec.connections import Connection, make_connection_key
@@ -192,7 +192,7 @@ def is_valid_secret_name(name: str) -> bool:
 
 def _read_secret_file(path: Path, name: str, cipher: Cipher) -> str | None:
     try:
-        mode = stat.S_IMODE(path.stat().st_mode)
+        mode = get_permissions(path.stat())
         if mode & 0o077:
             raise _build_secret_error(
                 name, f"other users can read secrets/{name} (mode {mode:04o}); run chmod 600 on it"

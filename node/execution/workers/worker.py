@@ -5,12 +5,9 @@ keys, no ledger and no HTTP API.
 """
 
 import asyncio
-import contextlib
-import ctypes
 import importlib
 import operator
 import os
-import signal
 import socket
 import sys
 import time
@@ -19,8 +16,10 @@ from pathlib import Path
 from typing import Any, cast
 
 import msgspec
-import uvloop
 
+from collect_node.platform.loops import connect_socket, run_loop
+from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
+from collect_node.platform.sockets import inherit_socket
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.environment import hide_credential_variables
 from node.execution.host.grants import Grants
@@ -58,8 +57,6 @@ from state.storage.cipher import Cipher
 
 TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
-
-_PR_SET_PDEATHSIG = 1
 
 
 class NodeConnection(asyncio.Protocol):
@@ -190,23 +187,11 @@ def _to_log_value(value: Any) -> Any:
     return value if isinstance(value, float | bool | None) else replace_surrogates(str(value))
 
 
-def exit_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when its parent dies. Exit at once if the parent is already dead.
-
-    Linux watches the thread that started this process, not the whole parent. That works because a node runs
-    its event loop in its main thread.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(0)
-
-
 async def serve_node(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(report_loop_error)
     schedule_garbage_sweeps(loop.call_later)
-    await loop.create_unix_connection(NodeConnection, sock=sock)
+    await connect_socket(NodeConnection, sock)
     await asyncio.Event().wait()
 
 
@@ -218,17 +203,13 @@ def run_worker(descriptor: int, parent: int, *, prepare: Callable[[socket.socket
     """Serve the node at this socket until it leaves. `prepare` is called first, in the environment of the jobs."""
     hide_credential_variables()
     exit_with_parent(parent)
-    with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
-        Path("/proc/self/oom_score_adj").write_text("500")
+    volunteer_for_memory_kill()  # workers die before the node
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
     tune_arrow()
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it
-        signal.siginterrupt(number, False)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
-    end = socket.socket(fileno=descriptor)
+    ignore_stop_signals()
+    end = inherit_socket(descriptor)
     end.setblocking(False)
     if prepare is not None:
         prepare(end)
-    uvloop.run(serve_node(end))
+    run_loop(serve_node(end))

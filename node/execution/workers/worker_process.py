@@ -13,6 +13,8 @@ from typing import Protocol, cast
 
 import psutil
 
+from collect_node.platform.loops import connect_socket
+from collect_node.platform.processes import ChildProcess
 from node.calls import Ask
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.host.loop import StopReason
@@ -20,7 +22,7 @@ from node.execution.host.plugin_calls import CheckRunReading
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.job import build_report
-from node.execution.workers.spawning import WorkerProcess, spawn_worker
+from node.execution.workers.spawning import spawn_worker
 from node.execution.workers.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
@@ -119,7 +121,7 @@ class Worker(asyncio.Protocol):
         """Seconds of CPU time beyond its own housekeeping that it has used since its last job ended."""
         self._process, ours = spawn_worker()
         self.pid = self._process.pid
-        self._connecting = loop.create_task(loop.create_unix_connection(lambda: self, sock=ours))
+        self._connecting = loop.create_task(connect_socket(lambda: self, ours))
         self.exited: asyncio.Future[None] = loop.create_future()
         """Done when the process has exited and was reaped."""
 
@@ -275,7 +277,7 @@ class Worker(asyncio.Protocol):
             self.exited.set_result(None)
 
 
-def _reap_process(process: WorkerProcess, *, kill_at_once: bool) -> int:
+def _reap_process(process: ChildProcess, *, kill_at_once: bool) -> int:
     try:
         return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
     except subprocess.TimeoutExpired:

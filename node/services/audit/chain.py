@@ -23,6 +23,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.files import open_descriptor, sync_file
 from collect_node.schema.access import AuditEntry
 from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
@@ -178,13 +179,13 @@ def _is_modified_today(path: Path) -> bool:
 
 
 def _append_durably(path: Path, data: bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     try:
         size = os.fstat(descriptor).st_size
         try:
             while data:
                 data = data[os.write(descriptor, data) :]
-            os.fsync(descriptor)
+            sync_file(descriptor)
         except OSError:
             os.ftruncate(descriptor, size)
             raise

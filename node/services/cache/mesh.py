@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from collect_node.platform.files import configure_sqlite
 from gossip.identity import NodeId
 from node.calls import Call
 from node.execution.host.plugin_calls import MAX_CACHE_BYTES
@@ -98,6 +99,7 @@ class DiskCache:
         self._db = db = sqlite3.connect(self._path, check_same_thread=False)
         db.execute("PRAGMA journal_mode = WAL")
         db.execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'OFF'}")
+        configure_sqlite(db)
         db.execute("CREATE TABLE IF NOT EXISTS entries (name TEXT UNIQUE, value BLOB)")
         return db
 

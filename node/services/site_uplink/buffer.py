@@ -27,6 +27,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.platform.files import configure_sqlite
 from node.problems import build_refusal
 from node.remote.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
 from node.remote.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
@@ -162,6 +163,7 @@ class Buffer:
         self._db = sqlite3.connect(folder / BUFFER_FILE)
         self._db.executescript(f"PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; {_TABLES}")
         self._db.executescript("PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 4194304")
+        configure_sqlite(self._db)
         self._uncommitted: dict[tuple[LogKey, str], tuple[str, int]] = {}
         """(log, shard) -> the id of the entry that it is writing, and its bytes so far."""
         self.logs = {

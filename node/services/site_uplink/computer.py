@@ -10,9 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-_MACHINE_ID = Path("/etc/machine-id")
-_INTERFACES = Path("/sys/class/net")
-_MOUNTS = Path("/proc/self/mountinfo")
+from collect_node.platform.machine import find_volume, list_card_addresses, read_machine_id
+
 MARK_FILE = "upstream.mark"
 """An empty file that is never replaced, so its inode changes only when it is copied."""
 
@@ -44,12 +43,11 @@ class ComputerMarks(msgspec.Struct, frozen=True):
 
 def read_marks(data: Path) -> ComputerMarks:
     """Describe this computer. What the system does not tell is left empty."""
-    cards = [device.parent for device in _INTERFACES.glob("*/device")]
-    permanent = [card for card in cards if _read_text(card / "addr_assign_type") == "0"]
-    addresses = frozenset(filter(None, (_read_text(card / "address") for card in permanent)))
     data = data.resolve()
     inode = _read_inode(data / MARK_FILE)
-    return ComputerMarks(str(data), _read_text(_MACHINE_ID), addresses, inode, socket.gethostname(), _find_volume(data))
+    return ComputerMarks(
+        str(data), read_machine_id(), list_card_addresses(), inode, socket.gethostname(), find_volume(data)
+    )
 
 
 def _read_inode(path: Path) -> int:
@@ -57,16 +55,3 @@ def _read_inode(path: Path) -> int:
         path.touch(0o600)
         return path.stat().st_ino
     return 0
-
-
-def _find_volume(data: Path) -> str:
-    """Return the root of the last mount that holds the folder. See proc_pid_mountinfo(5)."""
-    mounts = [line.split()[3:5] for line in _read_text(_MOUNTS).splitlines()]
-    holding = [(root, point) for root, point in reversed(mounts) if data.is_relative_to(point)]
-    return max(holding, key=lambda mount: len(mount[1]), default=("", ""))[0]
-
-
-def _read_text(path: Path) -> str:
-    with contextlib.suppress(OSError, UnicodeError):
-        return path.read_text().strip()
-    return ""

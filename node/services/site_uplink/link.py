@@ -22,9 +22,10 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.schema.tasks import Problem
 from node.problems import Refused, build_refusal
-from plugins.net import describe_os_error, enable_keepalive
+from plugins.net import describe_os_error
 
 CONNECT_TIMEOUT = 15.0
 ANSWER_TIMEOUT = 30.0
@@ -163,8 +164,7 @@ class HttpsLink:
 def _open_socket(address_info: tuple[Any, ...]) -> socket.socket:
     connection = socket.socket(*address_info[:3])
     enable_keepalive(connection)
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, MAX_UNACKNOWLEDGED_MS)
+    limit_unacknowledged_time(connection, MAX_UNACKNOWLEDGED_MS)
     return connection
 
 

@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from collect_node.platform import find_isolation_problem
 from collect_node.plugin import Permanent
 from collect_node.plugin.data import ExportPiece
 from collect_node.schema.access import TenantPolicy
@@ -86,6 +87,8 @@ class Exporter:
         roots = self._roots
         tenant = call.tenant
         if tenant:
+            if problem := find_isolation_problem():
+                raise build_refusal(409, "unsupported", problem)
             roots = build_tenant_roots(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:
             return self._registry.get_file_sink(call.plugin).export(roots, call.path, call.at, call.seen)

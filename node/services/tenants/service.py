@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.platform import find_isolation_problem
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import NAME
@@ -195,6 +196,8 @@ class TenantService(Service):
         From now on its new tasks use only its own folder, public addresses, its own secrets, and what you name here.
         """
         table = await _read_policy_table(request)
+        if problem := find_isolation_problem():
+            raise build_refusal(409, "unsupported", problem)
         if tenant == UPSTREAM:
             raise build_refusal(409, "name-taken", f"{tenant} is reserved for the tasks of a site; choose another name")
         if tenant in self.host.quotas.tenants:

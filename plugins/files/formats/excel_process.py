@@ -1,4 +1,4 @@
-"""The program that parses a workbook with calamine. It imports nothing of this package, so that it starts quickly.
+"""The program that parses a workbook with calamine. It imports no other plugin code, so that it starts quickly.
 
 calamine holds a sheet as a dense table, and aborts its process if memory runs out. A file of 2 kB with one cell in each
 corner of a sheet is enough for that. So it runs in a process of its own, with a memory limit.
@@ -18,11 +18,12 @@ import itertools
 import json
 import os
 import re
-import resource
 import sys
 import zipfile
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from collect_node.platform.processes import limit_memory
 
 MIN_MEMORY_BYTES = 1 << 30
 MAX_MEMORY_BYTES = 4 << 30
@@ -197,10 +198,7 @@ def _write_message(kind: str, content: Any) -> None:
 
 
 def main() -> None:
-    memory = min(MIN_MEMORY_BYTES + MEMORY_RATIO * os.fstat(0).st_size, MAX_MEMORY_BYTES)
-    for limit, value in ((resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
-        with contextlib.suppress(ValueError, OSError):  # the limit is lower already, or the system has none
-            resource.setrlimit(limit, (value, value))
+    limit_memory(min(MIN_MEMORY_BYTES + MEMORY_RATIO * os.fstat(0).st_size, MAX_MEMORY_BYTES))
     try:
         for message in read_workbook(sys.stdin.buffer.read(), sys.argv[2], with_rows=sys.argv[1] == "rows"):
             _write_message(*message)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import IO, Protocol
 
+from collect_node.platform.files import sync_file
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.tree import OpenFolder, Tree
@@ -153,23 +154,21 @@ class FolderStore(FileStore):
         folder, base_name = self._open_parent(name)
         temp_name = _write_temp_file(folder, data, self._mode)
         try:
-            os.link(
-                temp_name, base_name, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor, follow_symlinks=False
-            )
+            folder.handle.link_file(temp_name, base_name)
             won = True
         except FileExistsError:
             # a network file system may report a failure although the link was made
-            won = os.stat(temp_name, dir_fd=folder.descriptor).st_nlink > 1
+            won = folder.handle.read_status(temp_name).st_nlink > 1
         finally:
-            os.unlink(temp_name, dir_fd=folder.descriptor)
-        os.fsync(folder.descriptor)
+            folder.handle.remove_file(temp_name)
+        folder.handle.sync()
         return won
 
     def replace_file(self, name: str, data: bytes) -> None:
         folder, base_name = self._open_parent(name)
         temp_name = _write_temp_file(folder, data, self._mode)
-        os.rename(temp_name, base_name, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor)
-        os.fsync(folder.descriptor)
+        folder.handle.move_file(temp_name, folder.handle, base_name)
+        folder.handle.sync()
 
     def start_file(self, name: str) -> "NewLocalFile":
         return NewLocalFile(*self._open_parent(name, make=True), self._mode)
@@ -181,7 +180,7 @@ class FolderStore(FileStore):
     def get_size(self, name: str) -> int | None:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             folder, base_name = self._open_parent(name)
-            return os.stat(base_name, dir_fd=folder.descriptor, follow_symlinks=False).st_size
+            return folder.handle.read_status(base_name, follows_links=False).st_size
         return None
 
     def list_files(self, folder: str = "") -> list[str]:
@@ -200,10 +199,10 @@ class FolderStore(FileStore):
                 folder.require_changeable(base_name)
                 target, new = self._open_parent(to, make=True)
                 target.require_changeable(new)
-                os.rename(base_name, new, src_dir_fd=folder.descriptor, dst_dir_fd=target.descriptor)
+                folder.handle.move_file(base_name, target.handle, new)
             except FileNotFoundError:
                 continue  # another node has just moved the file, or removed the empty folder
-            os.fsync(target.descriptor)
+            target.handle.sync()
             return True
         return False
 
@@ -211,11 +210,11 @@ class FolderStore(FileStore):
         for name in filter(None, names):
             with contextlib.suppress(FileNotFoundError):
                 folder, base_name = self._open_parent(name)
-                os.unlink(base_name, dir_fd=folder.descriptor)
+                folder.handle.remove_file(base_name)
             with contextlib.suppress(OSError):  # it is not empty
                 for parent in list_removable_parents(name):
                     outer, inner = self._open_parent(parent)
-                    os.rmdir(inner, dir_fd=outer.descriptor)
+                    outer.handle.remove_folder(inner)
 
     def remove_folder(self, folder: str) -> None:
         for name in self.list_folders(folder):
@@ -223,7 +222,7 @@ class FolderStore(FileStore):
         self.remove_files([f"{folder}/{name}" for name in self.list_files(folder)])
         with contextlib.suppress(OSError):  # another node may write into it or have removed it
             parent, base_name = self._open_parent(folder)
-            os.rmdir(base_name, dir_fd=parent.descriptor)
+            parent.handle.remove_folder(base_name)
 
     def close(self) -> None:
         """Let the folder close itself after its last use. A cancelled publish may still use it in a thread."""
@@ -249,17 +248,16 @@ class NewLocalFile:
     def __init__(self, folder: OpenFolder, name: str, mode: int) -> None:
         self._folder = folder
         self._name = name
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        self._file: IO[bytes] = os.fdopen(os.open(name, flags, mode, dir_fd=folder.descriptor), "wb")
+        self._file: IO[bytes] = os.fdopen(folder.handle.create_file(name, mode), "wb")
 
     def write(self, data: bytes | bytearray) -> int:
         return self._file.write(data)
 
     def finish(self) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.close()
-        os.fsync(self._folder.descriptor)
+        self._folder.handle.sync()
 
     def close(self) -> None:
         """Leave the file as it is."""
@@ -269,7 +267,7 @@ class NewLocalFile:
     def discard(self) -> None:
         self.close()
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._name, dir_fd=self._folder.descriptor)
+            self._folder.handle.remove_file(self._name)
 
 
 def check_file_name(name: str) -> str:

@@ -6,18 +6,14 @@ the file, or how long it was watched, whichever is longer, because the clock of 
 """
 
 import contextlib
-import errno
-import fcntl
-import os
-import signal
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Literal
 
 import msgspec
 
+from collect_node.platform.files import can_detect_writers, is_open_for_writing
 from collect_node.plugin import InvalidOption, Retryable
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
@@ -39,7 +35,6 @@ UPLOAD_BLOCK_BYTES = 1024
 """SFTP clients send multiples of this size, so a stalled upload usually ends at one."""
 REQUEST_BYTES = (16_384, 261_120)
 """The writes of most clients, and of OpenSSH, are multiples of these. A complete file hardly ever ends at one."""
-_NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "9p", "fuse", "virtiofs", "lustre", "gfs", "gpfs")
 
 
 class UploadRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +104,7 @@ class CompleteFiles(FileLocation):
             return False
         is_text = self._rules.has_lines and not _is_packed(file.name)
         is_recent = bool(file.stamp) and time.time() - file.modified_at < CUT_OFF_SECONDS
-        is_unusual = file.is_remote or hasattr(fcntl, "F_SETLEASE")
+        is_unusual = file.is_remote or can_detect_writers()
         return is_text and is_recent and is_unusual and self._rules.min_age is None and detect_writer(file) is None
 
     def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
@@ -203,28 +198,9 @@ def _is_cut_line(lines: list[bytes]) -> bool:
 
 
 def detect_writer(file: StoredFile) -> bool | None:
-    """Check whether a process has a local file open for writing. Returns None if the system does not tell.
-
-    Linux refuses a read lease on such a file. It answers only the owner of the file, and root.
-    """
-    if file.is_remote or not file.stamp or not hasattr(fcntl, "F_SETLEASE"):
+    """Check whether a process has a local file open for writing. Returns None if the system does not tell."""
+    if file.is_remote or not file.stamp:
         return None
     with contextlib.suppress(OSError), file.open() as stream:
-        try:
-            fcntl.fcntl(stream, fcntl.F_SETSIG, signal.SIGURG)  # a new writer would send SIGIO, which ends the process
-            fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        except OSError as error:
-            return True if error.errno == errno.EAGAIN and _is_on_local_disk(stream.fileno()) else None
-        fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-        return False
+        return is_open_for_writing(stream.fileno())
     return None
-
-
-def _is_on_local_disk(descriptor: int) -> bool:
-    """Network file systems refuse leases for other reasons too."""
-    device = os.fstat(descriptor).st_dev
-    number = f"{os.major(device)}:{os.minor(device)}"
-    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    return not any(
-        mount.split()[2] == number and mount.partition(" - ")[2].startswith(_NETWORK_FILE_SYSTEMS) for mount in mounts
-    )

@@ -3,9 +3,10 @@
 import contextlib
 import functools
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
+
+from collect_node.platform.machine import find_cpu_clock
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -55,17 +56,10 @@ def open_cursor() -> Iterator["DuckDBPyConnection"]:
         raise
 
 
-def _find_cpu_clock() -> Callable[[], float]:
-    """Return a clock for the CPU seconds of the calling thread. Without one, as on macOS, the whole process counts."""
-    if not hasattr(time, "pthread_getcpuclockid"):
-        return time.process_time
-    return functools.partial(time.clock_gettime, time.pthread_getcpuclockid(threading.get_ident()))
-
-
 @contextlib.contextmanager
 def limit_cpu_time(cursor: "DuckDBPyConnection") -> Iterator[None]:
     """Interrupt the queries of a cursor after `MAX_CPU_SECONDS`. They then raise `duckdb.InterruptException`."""
-    read_clock = _find_cpu_clock()
+    read_clock = find_cpu_clock()
     deadline = read_clock() + MAX_CPU_SECONDS
     done = threading.Event()
 

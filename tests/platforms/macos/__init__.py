@@ -1,0 +1,1 @@
+"""Put this folder on PYTHONPATH to imitate macOS on Linux."""
