@@ -15,7 +15,17 @@ from pathlib import Path
 from collect_node.platform.files import open_descriptor, replace_path, sync_file
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, require_valid_name, to_portable_path
 
+
+def _refuse_other_case(name: str, path: str) -> None:
+    stored = Path(path).name
+    if stored != name and stored.lower() == name.lower():
+        problem = f"this file system takes {name!r} for the existing folder {stored!r}"
+        raise PermissionError(errno.EACCES, problem, name)
+
+
 if sys.platform != "win32":
+    import fcntl
+
     _FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY
 
     class _DescriptorFolder:
@@ -36,6 +46,15 @@ if sys.platform != "win32":
 
         def open_folder(self, name: str) -> "_DescriptorFolder":
             return _DescriptorFolder(os.open(name, _FOLDER_FLAGS | os.O_NOFOLLOW, dir_fd=self._descriptor))
+
+        def require_name(self, name: str) -> None:
+            """Raise PermissionError if the name of this folder differs from `name` only in case.
+
+            On macOS and Windows, two tables or two values of a partition could otherwise share a folder.
+            """
+            if sys.platform == "darwin":
+                path = fcntl.fcntl(self._descriptor, fcntl.F_GETPATH, bytes(1024))
+                _refuse_other_case(name, os.fsdecode(path.partition(b"\0")[0]))
 
         def open_file(self, name: str) -> int:
             """Return a descriptor for reading. Opening a pipe does not wait for a writer."""
@@ -128,6 +147,9 @@ else:
             if not (is_above_shares or self._is_folder(name)):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
             return _PathFolder(parts)
+
+        def require_name(self, name: str) -> None:
+            _refuse_other_case(name, os.path.realpath(self._locate(".")))
 
         def open_file(self, name: str) -> int:
             if self._is_folder(name):

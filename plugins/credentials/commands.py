@@ -1,12 +1,10 @@
 """Runs a command whose output is a secret. Neither its output nor its error output is ever shown."""
 
-import contextlib
-import os
-import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node.platform.processes import build_child_options, kill_process_group
 from collect_node.plugin import Permanent, Retryable
 from plugins.credentials.renewal import Issued
 
@@ -34,7 +32,7 @@ class SecretCommand(NamedTuple):
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                start_new_session=True,
+                **build_child_options(is_detached=True),
             )
         except OSError as error:
             problem = f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path"
@@ -43,8 +41,7 @@ class SecretCommand(NamedTuple):
             try:
                 output, _ = process.communicate(timeout=COMMAND_TIMEOUT)
             except subprocess.TimeoutExpired:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
+                kill_process_group(process.pid)
                 raise self.build_error(f"has not ended within {COMMAND_TIMEOUT:g} s") from None
         if process.returncode:
             raise self.build_error(f"has failed with the exit status {process.returncode}")

@@ -207,6 +207,18 @@ def check_names() -> None:
             assert "Windows does not allow the name" in errors, errors
 
 
+def check_case() -> None:
+    """Two values that differ only in case get two folders, or the copy fails."""
+    Path("probe").touch()
+    Path("in.csv").write_bytes(b"id,kind\n1,a\n2,A\n")
+    words = ("copy", "in.csv", "lake/", "--set", 'sink.partition_by=["kind"]')
+    if Path("PROBE").exists():
+        assert "for the existing folder" in run_collect(*words, code=1)
+    else:
+        run_collect(*words)
+        assert sorted(path.parent.name for path in Path("lake").rglob("*.parquet")) == ["kind=A", "kind=a"]
+
+
 def check_server() -> None:
     """A table goes to the empty database at SOURCE_URL, is migrated to the one at SINK_URL, and comes back."""
     create_shop()
@@ -223,6 +235,7 @@ def check_client() -> None:
     import collect_node
 
     url = os.environ["NODE_URL"]
+    os.environ["XDG_STATE_HOME"] = os.environ["NODE_STATE"]  # where the node has left its token
     task = {"name": "remote", "source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
     Path("task.json").write_text(json.dumps(task))
     run_collect("submit", "task.json", "--wait", "--url", url)
@@ -232,7 +245,7 @@ def check_client() -> None:
         assert [each.state for each in client.iter_tasks()] == ["succeeded"]
 
 
-LOCAL_CHECKS = ("copy", "files", "diff", "python", "read", "kill", "node", "names")
+LOCAL_CHECKS = ("copy", "files", "diff", "python", "read", "kill", "node", "names", "case")
 
 
 def main() -> None:

@@ -229,9 +229,13 @@ class FolderStore(FileStore):
         self._top = None
 
     def _open_subfolder(self, path: str, *, make: bool = False) -> OpenFolder:
-        folder = self._top = self._top or self._tree.open_folder(self._path, make=make)
+        if (folder := self._top) is None:
+            folder = self._tree.open_folder(self._path, make=make)
+            folder.handle.require_name(self._path.rpartition("/")[2])
+            self._top = folder
         for name in filter(None, path.split("/")):
             folder = folder.open_folder(check_file_name(name), make=make)
+            folder.handle.require_name(name)
         return folder
 
     def _open_parent(self, name: str, *, make: bool = False) -> tuple[OpenFolder, str]:

@@ -11,6 +11,7 @@ import resource
 import socket
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 MISSING = {
@@ -19,6 +20,7 @@ MISSING = {
     fcntl: ("F_SETLEASE", "F_SETSIG", "F_SETPIPE_SZ"),
     socket: ("TCP_KEEPIDLE", "TCP_USER_TIMEOUT"),
 }
+F_GETPATH = 50
 F_FULLFSYNC = 51
 MAX_SOCKET_PATH = 103
 LINUX_PATHS = ("/proc", "/sys/", "/etc/machine-id")
@@ -36,6 +38,8 @@ class _Darwin:
 
 
 def _control_file(descriptor: int, command: int, *arguments: Any) -> Any:
+    if command == F_GETPATH:
+        return bytes(Path(f"/proc/self/fd/{descriptor}").readlink()) + bytes(1)
     return _real_fsync(descriptor) if command == F_FULLFSYNC else _real_fcntl(descriptor, command, *arguments)
 
 
@@ -64,7 +68,7 @@ def _check_event(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 vars(socket)["TCP_KEEPALIVE"] = vars(socket)["TCP_KEEPIDLE"]
-vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=_control_file)
+vars(fcntl).update(F_GETPATH=F_GETPATH, F_FULLFSYNC=F_FULLFSYNC, fcntl=_control_file)
 vars(os)["fsync"] = _refuse_fsync
 for module, names in MISSING.items():
     for name in names:
