@@ -22,7 +22,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo demo-sites test test-all check fmt docs docs-serve servers sim chaos bench
-.PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop
+.PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
 
 help:
@@ -190,7 +190,12 @@ orchestrators: $(VENV)/ready .venv-airflow/ready .venv-dagster/ready
 .venv-interop/drivers: | $(VENV)/ready
 	$(PIP) --target $@ pymysql pytz
 
-interop: $(VENV)/ready .venv-interop/drivers
+# Only the product: the tests run on Linux. Without a cache each system takes minutes, so `make check` leaves it out.
+check-platforms: $(VENV)/ready
+	for system in darwin win32; do $(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system \
+		-p collect_node -p gossip -p node -p plugins -p sharding -p state -p tui || exit 1; done
+
+interop: $(VENV)/ready .venv-interop/drivers $(if $(ONLY),,check-platforms)
 	$(BIN)/python -m pytest -v -rfEs --tb=short -o python_files='check_*.py' -o pythonpath=.venv-interop/drivers \
 		tests/interop -k '$(ONLY)' $(PYTEST_ARGS)
 

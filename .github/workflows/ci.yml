@@ -1,4 +1,4 @@
-# The jobs only call the project's own targets, so that each of them can be repeated on a developer's host.
+# The jobs only call the project's own targets and checks, so that each can be repeated on a developer's host.
 name: CI
 
 on:
@@ -23,6 +23,7 @@ jobs:
       matrix:
         include:
           - {target: check, python: "3.11"}
+          - {target: check-platforms, python: "3.11"}
           - {target: test, python: "3.11"}
           - {target: test, python: "3.13"}
     steps:
@@ -35,6 +36,24 @@ jobs:
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - run: make ${{ matrix.target }}
+
+  platforms:
+    name: the commands on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install .
+      - run: python -P tests/platforms/commands.py
 
   servers:
     name: slow tests, with real servers

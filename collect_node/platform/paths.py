@@ -56,6 +56,13 @@ def to_sqlite_uri(path: Path) -> str:
     return uri if uri.startswith("file:///") else uri.replace("file://", "file:////", 1)
 
 
+def count_drive_parts(root: Path, relative: str) -> int:
+    """Count the first parts of a path below a root that name a drive or a share. No folder lists those."""
+    if sys.platform == "win32" and root == FILE_SYSTEM_ROOT:
+        return 3 if relative.startswith("UNC/") else 1
+    return 0
+
+
 def resolve_below(root: Path, relative: str) -> Path | None:
     """Follow the links in a path below a root, and return the absolute path; None if that lies outside the root."""
     if sys.platform == "win32" and root == FILE_SYSTEM_ROOT:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO
 
 from collect_node.platform.folders import FolderHandle
-from collect_node.platform.paths import fold_name, to_portable_path
+from collect_node.platform.paths import count_drive_parts, fold_name, to_portable_path
 
 MAX_LINKS = 40
 SEARCH_TIMEOUT = 60.0
@@ -140,7 +140,8 @@ class Tree:
         parts = _split_pattern(pattern)
         deadline = time.monotonic() + SEARCH_TIMEOUT
         files: set[str] = set()
-        queue = collections.deque([("", _skip_globstars({0}, parts))])
+        drive = parts[:-1][: count_drive_parts(self.root, pattern)]
+        queue = collections.deque([("".join(f"{part}/" for part in drive), _skip_globstars({len(drive)}, parts))])
         while queue:
             if time.monotonic() > deadline:
                 raise TimeoutError(

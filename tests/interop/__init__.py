@@ -7,6 +7,7 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
     check_migrations follows Wagtail through all its migrations, and counts the tables that are loaded again
     check_spark      lets Spark read our Parquet files and lake tables, and reads those of Spark
     check_sqlalchemy writes JSON into MySQL through SQLAlchemy
+    check_windows    installs the wheel in Windows' own Python under Wine, and runs the commands there
     databases        creates these databases as their applications do
     debezium         installs and runs Kafka Connect with Debezium
     downloads        fetches Debian packages, PyPI applications and Maven artifacts, once
