@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-if sys.platform != "win32":
-    _SUSPEND_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # which on macOS includes sleep
+_SUSPEND_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))
+"""On macOS, CLOCK_MONOTONIC includes sleep. Windows has neither name."""
 
 
 def read_boottime() -> float:

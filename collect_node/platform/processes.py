@@ -186,14 +186,14 @@ def can_fork() -> bool:
 
 def fork_helper(main: Callable[[], object], connection: "socket.socket") -> ChildProcess:
     """Call `main` in a fork, which keeps only the socket and our stderr. It must call `ignore_stop_signals`."""
-    if sys.platform == "win32":
-        raise NotImplementedError
-    import ctypes  # noqa: F401 -- the forks share it, for `exit_with_parent`
+    if sys.platform != "win32":
+        import ctypes  # noqa: F401 -- the forks share it, for `exit_with_parent`
 
-    with _block_interrupts():
-        if not (pid := os.fork()):
-            _run_child(main, connection.fileno())
-    return _ForkedProcess(pid)
+        with _block_interrupts():
+            if not (pid := os.fork()):
+                _run_child(main, connection.fileno())
+        return _ForkedProcess(pid)
+    raise NotImplementedError
 
 
 if sys.platform != "win32":
@@ -344,10 +344,10 @@ def limit_cpu_seconds(seconds: float, interrupt: Callable[..., object]) -> Itera
 
 def read_open_file_limits() -> tuple[int | None, int | None]:
     """Return how many files this process may open, and how far it may raise that. None: no limit."""
-    if sys.platform == "win32":
-        return None, None
-    soft, hard = (None if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
-    return soft, hard
+    if sys.platform != "win32":
+        soft, hard = (None if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+        return soft, hard
+    return None, None
 
 
 def raise_open_file_limit() -> int | None:

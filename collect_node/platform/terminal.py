@@ -52,15 +52,16 @@ def discard_keys(terminal: int) -> None:
 
 @contextlib.contextmanager
 def read_single_keys(terminal: int) -> Iterator[None]:
-    """Inside the block, keys arrive immediately and without echo."""
+    """Inside the block, keys arrive immediately and without echo. Windows is left as it is."""
     if sys.platform == "win32":
-        raise NotImplementedError
-    before = termios.tcgetattr(terminal)
-    try:
-        tty.setcbreak(terminal)
         yield
-    finally:
-        termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+    else:
+        before = termios.tcgetattr(terminal)
+        try:
+            tty.setcbreak(terminal)
+            yield
+        finally:
+            termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
 def has_display() -> bool:

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.platform.paths import to_slashes
 from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
 from node.cli.failures import UsageError
 from node.config.config import ExecConfig
@@ -19,11 +20,11 @@ def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
     """Append a transform for each `--transform`. Returns the folders of those that the calling process serves."""
     folders = {}
     for value in values:
-        reference = value
+        reference = to_slashes(value)
         if value.endswith(SOCKET_SUFFIX):
             reference = f"{CALLER}:{Path(value).stem}"
             folders[reference] = str(Path(value).parent)
-        elif not REFERENCE.fullmatch(value):
+        elif not REFERENCE.fullmatch(reference):
             raise UsageError(f"--transform {value}: write the function as {REFERENCE_FORMS}")
         if not isinstance(transforms := task.setdefault("transform", []), list):
             raise UsageError("--set transform: write a list of tables")

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.platform import find_unsupported
 from collect_node.platform.files import lock_file
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
@@ -380,7 +381,8 @@ def configure_node(job: CopyJob) -> Config:
     data = job.folder / "node"
     connectors = job.config.node.data_dir / "connectors"
     data.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if (job.config.exec.programs or connectors.is_dir()) and not (data / "connectors").is_symlink():
+    has_programs = (job.config.exec.programs or connectors.is_dir()) and not find_unsupported("run programs")
+    if has_programs and not (data / "connectors").is_symlink():
         (data / "connectors").symlink_to(connectors)
     return replace(job.config, node=replace(job.config.node, data_dir=data))
 

@@ -4,6 +4,7 @@ import os
 import shlex
 from pathlib import Path
 
+from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
 from node.cli.copy.arguments import FILE_PLUGINS, DraftTask
 from node.cli.failures import UsageError
@@ -26,12 +27,12 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
             raise UsageError(f"--save: a node cannot write the compressed file {table['path']}; choose another sink")
         path = Path(os.path.abspath(os.path.expanduser(table["path"])))  # noqa: PTH100, PTH111 -- links keep their names
         if path.is_relative_to(Path.cwd()):
-            relative = str(path.relative_to(Path.cwd()))
+            relative = path.relative_to(Path.cwd()).as_posix()
             roots["default"] = Path.cwd()
             table["path"] = f"default:{relative}" if ":" in relative else relative
         else:
-            roots[role] = Path("/", get_fixed_prefix(str(path)))
-            table["path"] = f"{role}:{path.relative_to(roots[role])}"
+            roots[role] = Path(to_native_path("/" + get_fixed_prefix(to_portable_path(str(path)))))
+            table["path"] = f"{role}:{path.relative_to(roots[role]).as_posix()}"
     return roots
 
 
@@ -40,7 +41,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
     steps = []
     shortcuts = []
     for root, folder in roots.items():
-        declaration = f'declare [roots.{root}] path = "{folder}" in node.toml'
+        declaration = f'declare [roots.{root}] path = "{folder.as_posix()}" in node.toml'
         steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
     for role in ("source", "sink"):
         table = draft.table[role]
