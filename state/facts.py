@@ -191,6 +191,20 @@ def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tup
     return tuple(dict.fromkeys(changes + more))[:MAX_SCHEMA_CHANGES] if more else changes
 
 
+class SinkWrites(Fact, frozen=True, array_like=True):
+    """The sum of the last `WriteReport` of some sinks. waits_since_ms: 0 if nothing waits."""
+
+    day_bytes: BoundedInt = 0
+    wait: str = ""
+    waits_since_ms: Millis = 0
+
+    def add(self, other: "SinkWrites | None") -> "SinkWrites":
+        if other is None:
+            return self
+        since = min(filter(None, (self.waits_since_ms, other.waits_since_ms)), default=0)
+        return SinkWrites(self.day_bytes + other.day_bytes, self.wait or other.wait, since)
+
+
 class Totals(Fact, frozen=True, array_like=True):
     """Numbers of records, and bytes read from the source.
 
@@ -199,6 +213,7 @@ class Totals(Fact, frozen=True, array_like=True):
     schema_changes: what was changed in the columns of the sinks.
     warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
     names: what the run has added to the task's `BoundNames`.
+    writes: None unless a sink reports them.
     """
 
     read: BoundedInt = 0
@@ -212,6 +227,7 @@ class Totals(Fact, frozen=True, array_like=True):
     schema_changes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
+    writes: SinkWrites | None = None
 
     def add(self, other: "Totals") -> "Totals":
         return Totals(
@@ -226,6 +242,7 @@ class Totals(Fact, frozen=True, array_like=True):
             merge_schema_changes(self.schema_changes, other.schema_changes),
             merge_schema_changes(self.warnings, other.warnings),
             self.names.add(other.names) if self.names else other.names,
+            self.writes.add(other.writes) if self.writes else other.writes,
         )
 
 

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mappin
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -53,6 +53,22 @@ async def _ignore_alert(text: str, *, critical: bool = False) -> None:
 
 def _ignore_notice(*_: Any) -> None:
     """Do nothing: only a node has runs."""
+
+
+class WriteReport(NamedTuple):
+    """What a sink has written to one `place`, such as its path.
+
+    Attributes:
+        day_bytes: The bytes that all runs of the task have written there in the last 24 hours.
+        wait: Why committed records are not visible yet; "" if all are.
+        waits_since: When the first of them was committed, in seconds since the epoch; 0 if all are visible.
+
+    """
+
+    place: str
+    day_bytes: int
+    wait: str = ""
+    waits_since: float = 0
 
 
 class Budget(Protocol):
@@ -239,6 +255,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         count_changed_values: `(field, reason, count)` tells the user that values were not stored exactly, for example
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
+        report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
         refresh_command: The command that replaces the copy of this task or stream, for the remedy in an error.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
         is_run_reading: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
@@ -287,6 +304,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     shared: dict[Hashable, Any] | None = None
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
+    report_writes: Callable[[WriteReport], None] = _ignore_notice
     refresh_command: str = "collect run TASK --full-refresh"
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None

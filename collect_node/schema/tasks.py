@@ -71,6 +71,9 @@ class Run(msgspec.Struct, kw_only=True):
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
+    - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
+      of this run.
+    - `sink_wait`: why changes are not in a lake table yet, and until when.
     """
 
     id: str
@@ -91,6 +94,8 @@ class Run(msgspec.Struct, kw_only=True):
     schema_changes: list[str] = []
     error_code: str | None = None
     warnings: list[str] = []
+    sink_bytes_per_day: int | None = None
+    sink_wait: str | None = None
 
 
 def is_same_run(first: str, second: str) -> bool:

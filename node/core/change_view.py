@@ -53,6 +53,8 @@ def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None)
         status.dead_letters = dict(Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)))
     if not is_cancelled(task):
         status.lag_s = round(position.lag + max(0, wall_ms / 1000 - position.at - CHECKPOINT_SECONDS), 3)
+        if (writes := task.run and task.run.shards.sum_totals().writes) and writes.waits_since_ms:
+            status.lag_s = max(status.lag_s, (wall_ms - writes.waits_since_ms) / 1000)
         status.lag_bytes = size.unread if size and size.at > position.at else position.lag_bytes
         status.retained_bytes = size.retained if size else None
         status.slot = None if task.effective.spec.source.get("temporary_slot") else position.origin.get("slot")

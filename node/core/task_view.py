@@ -286,6 +286,8 @@ class TaskReader:
             held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
             warnings=list(totals.warnings),
+            sink_bytes_per_day=totals.writes.day_bytes if totals.writes else None,
+            sink_wait=(totals.writes.wait or None) if totals.writes and state == "running" else None,
             error=error or None,
             error_code=(fact and fact.error_code) or None,
         )

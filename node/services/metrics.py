@@ -154,6 +154,7 @@ def _measure_task(task: Task) -> Iterator[Metric]:
             "run_failed": ("1 if the last run that ended has failed.", task.last_run == "failed"),
             "dead_letters": ("Dead letters of all runs that wait to be replayed.", task.dead_letters),
             "run_records": ("Records that the latest run has written.", run.records.written),
+            "sink_bytes_per_day": ("Bytes written into lake tables in the last 24 hours.", run.sink_bytes_per_day),
             "run_dead_letters": ("Records that the latest run has set aside.", run.records.dead),
         }
         if run.started_at:

@@ -47,6 +47,14 @@ def parse_duration(value: str | float) -> float:
     return _check_number(sum(float(number) * SECONDS[unit] for number, unit in _PART.findall(text)), DURATION_FORM)
 
 
+def format_size(size: int) -> str:
+    """Format a number of bytes, such as "1.5 MiB"."""
+    for unit, length in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size >= length:
+            return f"{size / length:,.1f} {unit}"
+    return f"{size} B"
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration for people: "0.25 s", "90 s", "12.5 min"."""
     for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):

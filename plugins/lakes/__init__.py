@@ -8,7 +8,8 @@
     staging   turns batches into Parquet files
     merging   turns staged files into a table commit: upserts, deletes, wider types and compaction
     publishing  decides on the commits of a task, and carries them out exactly once
+    pacing    makes changes wait, so that their commits do not fill the bucket
     copies    reads a table back and repairs it
 
-The last four import pyarrow, so only workers import them.
+`staging`, `merging`, `publishing` and `copies` import pyarrow, so only workers import them.
 """

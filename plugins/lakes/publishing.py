@@ -6,11 +6,13 @@ A commit has three steps, and any node can take the last two:
 2. One table commit adds the rows and stores the commit's marker, unless the table has that marker already. It fails if
    the table has changed since the marker was read, so a frozen node cannot repeat it.
 3. `TaskState` forgets it.
+
+Before the first step, changes may be listed as waiting, together with their position. Any node can make them pending.
 """
 
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -30,6 +32,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
+from plugins.lakes import pacing
 from plugins.lakes.exact_types import merge_exact_types
 from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
@@ -51,7 +54,8 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     written = sorted({name for part in listed for name in part.written})
     files = [file for part in listed for file in part.files]
     exact_types = merge_exact_types(part.exact_types for part in listed)
-    return replace(last, columns=columns, written=written, files=files, exact_types=exact_types)
+    deletes = sum(part.deletes for part in listed)
+    return replace(last, columns=columns, written=written, files=files, exact_types=exact_types, deletes=deletes)
 
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
@@ -128,6 +132,56 @@ class TablePublisher:
             tables[name] = replace(record, generation=generation, written=written)
         return replace(state, tables=tables, pending=pending)
 
+    def add_changes(self, state: TaskState, commits: Mapping[str, PendingCommit], generation: int) -> TaskState:
+        """Like `add_commits`, but a commit takes along the waiting changes of its table, and may have to wait too."""
+        joined = dict(commits)
+        for name in commits.keys() & state.waiting.keys():
+            if not commits[name].replaces:
+                with blame_table(name):
+                    staged = join_staged([state.waiting[name].staged, commits[name].staged])
+                joined[name] = replace(commits[name], staged=staged, waits_since=state.waiting[name].waits_since)
+        waiting = {name: commit for name, commit in state.waiting.items() if name not in commits}
+        state = self.add_commits(state, joined, generation)
+        for name, commit in joined.items():
+            if not (commit.replaces or TRUNCATION.files[0] in commit.staged.files or self.is_due(state, name)):
+                waiting[name] = replace(commit, waits_since=commit.waits_since or self.get_table(name).context.clock())
+                self._snapshots.pop((name, state.tables[name].marker), None)
+        pending = {name: commit for name, commit in state.pending.items() if name not in waiting}
+        return replace(state, pending=pending, waiting=waiting)
+
+    def compute_due_time(self, state: TaskState, name: str) -> float:
+        """Return when a table takes its next changes. During a load, its key may change, so nothing waits."""
+        if name in state.loads:
+            return 0
+        table = self.get_table(name)
+        return pacing.compute_due_time(state.tables[name], table.options, table.context.clock())
+
+    def is_due(self, state: TaskState, name: str) -> bool:
+        return self.compute_due_time(state, name) <= self.get_table(name).context.clock()
+
+    def release_changes(self, names: Collection[str], *, is_required: bool = False) -> TaskState:
+        """Commit the waiting changes of these tables, and return the state.
+
+        If a table refuses them, they go on waiting with a warning, so that the other tables continue and a new load can
+        replace them. With `is_required`, it raises Permanent instead.
+        """
+
+        def make_pending(state: TaskState) -> TaskState:
+            if state.pending:
+                return make_pending(self.finish_commits())
+            for name in state.waiting.keys() & names:
+                rest = replace(state, waiting={other: state.waiting[other] for other in state.waiting.keys() - {name}})
+                try:
+                    state = self.add_commits(rest, {name: state.waiting[name]}, state.tables[name].generation)
+                except Permanent as error:
+                    if is_required:
+                        raise
+                    self.get_table(name).context.warn(f"the last changes cannot be committed: {error}")
+            return state
+
+        self.folder.state.update(make_pending)
+        return self.finish_commits()
+
     def _admit_commit(
         self, table: LakeTable[Any], record: TableRecord | None, commit: PendingCommit
     ) -> tuple[TableRecord, PendingCommit]:
@@ -172,7 +226,10 @@ class TablePublisher:
             def forget_commits(now: TaskState, old: TaskState = state, done: Any = done) -> TaskState:
                 own = {name for name, commit in old.pending.items() if now.pending.get(name) == commit}
                 pending = {name: commit for name, commit in now.pending.items() if name not in own}
-                return replace(now, pending=pending, tables=now.tables | {name: done[name] for name in own})
+                size = sum(done[name].added_bytes - now.tables[name].added_bytes for name in own)
+                hourly = pacing.add_written_bytes(now.hourly_bytes, size, self.get_table("").context.clock())
+                tables = now.tables | {name: done[name] for name in own}
+                return replace(now, pending=pending, tables=tables, hourly_bytes=hourly) if own else now
 
             self.folder.state.update(forget_commits)
         return state
@@ -204,6 +261,8 @@ class TablePublisher:
                 remedy = f"restore it, or run `{table.context.refresh_command}`"
                 raise Permanent(f"{table.options.path}: {error}; {remedy}", code="sink-lost") from None
             if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
+                charged = replace(change, removed=()) if commit.replaces else change  # waiting would not save a load
+                record = pacing.charge_commit(record, charged, table.options, table.context.clock())
                 table.store.remove_files(
                     {file.name for file in commit.staged.files} - {file.name for file in change.added}
                 )
@@ -219,8 +278,8 @@ class TablePublisher:
             edit = TableEdit(table, snapshot, snapshot.schema)
             if options.compact_files:
                 edit.compact_files(options.compact_files)
-            if edit.written:
-                commit_edit(table, snapshot, edit, edit.build_commit(is_compaction=True))
+            if edit.written and commit_edit(table, snapshot, edit, change := edit.build_commit(is_compaction=True)):
+                record = pacing.charge_commit(record, change, options, table.context.clock())
             if options.retention_days != "forever" and record.is_owned:
                 seconds = options.retention_days * 86400
                 if abs(now - record.expired_at) >= min(EXPIRY_INTERVAL, seconds):
@@ -232,7 +291,9 @@ class TablePublisher:
 
     # ---- runs
 
-    def publish_run(self, run: RunSummary) -> None:
+    def publish_run(self, run: RunSummary) -> TaskState:
+        if waiting := self.folder.state.read().waiting:
+            self.release_changes(waiting, is_required=True)
         run_folder = self.folder.locate_run(run.generation, run.run)
 
         def add_run(state: TaskState) -> TaskState:
@@ -251,8 +312,9 @@ class TablePublisher:
             return replace(state, published=(run.generation, run.run), shards=[*(earlier or ()), *shards])
 
         self.folder.state.update(add_run)
-        if published := self.finish_commits().published:
-            self.discard_runs(before=published)
+        if (state := self.finish_commits()).published:
+            self.discard_runs(before=state.published)
+        return state
 
     def _plan_commits(
         self, state: TaskState, run: RunSummary, shards: Sequence[str], *, replaces: bool

@@ -3,6 +3,9 @@
 A shard writes its rows as data files that the table does not list yet, and commits their names with its position.
 Publishing adds the files of all shards in one table commit; see `publishing`. A source of changes has no such end, so
 each of its commits goes on to the tables at once. A load of a mirror stays staged until its swap.
+
+`pacing` may make a table wait. Its changes are then committed when they are due, when the sink is opened or shut down,
+and before the table is read back.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import SITE, WriteReport
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.runs import is_same_position, require_current_run
@@ -47,6 +50,7 @@ from plugins.files.stores import address
 from plugins.files.stores.store import FileStore, translate_disk_errors
 from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
+from plugins.lakes import pacing
 from plugins.lakes.state import (
     STATE_FOLDER,
     PendingCommit,
@@ -67,6 +71,10 @@ if TYPE_CHECKING:
 
 MAX_BUFFERED_BYTES = 64 << 20
 """Rows in memory, for all tables. More make larger files."""
+GATHER_SECONDS = 3.0
+GATHER_RECORDS = 200
+GATHER_BYTES = 1 << 20
+"""A commit below both sizes that adds to waiting changes takes this long, so an hour of them is not 20,000 files."""
 OptionsT = TypeVar("OptionsT", bound=LakeSinkOptions)
 Result = TypeVar("Result")
 
@@ -77,7 +85,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
     typed = mirrors_changes = removes_rows = separates_sites = True
-    operational_options = STORE_ACCESS | {"compact_files", "retention_days"}
+    operational_options = STORE_ACCESS | {"compact_files", "retention_days", "rewrite_gb_per_day"}
 
     def __init__(self) -> None:
         self._create_sink: Callable[[str], Awaitable[Any]] | None = None
@@ -91,6 +99,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """The tables and loads that were truncated before they had a buffer."""
         self._records = 0
         self._is_committing = False
+        self._state = TaskState()
+        self._wait = ""
 
     @classmethod
     async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Self | None:
@@ -161,6 +171,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         self._shard = context
         self._is_mirror = context.changes and context.mode == "upsert"
         if context.changes:
+            with contextlib.suppress(Permanent):  # a full refresh gets past a commit that fails
+                await self._release_changes(context.task)
             await self._update_state(context.task, self._claim_log)
         read_state = self._publisher.finish_commits if context.changes else self._publisher.folder.state.read
         self._state = await self._run(read_state)
@@ -177,8 +189,38 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if (log.generation, log.run) == (generation, run):
             return state
         require_current_run((generation, run), (log.generation, log.run) if log.run else None)
-        pending = state.pending if log.generation == generation else {}  # a full refresh gets past a commit that fails
-        return replace(state, log=ShardState(generation=generation, run=run, tables=log.tables), pending=pending)
+        if log.generation != generation:  # a full refresh gets past a commit that fails
+            state = replace(state, pending={}, waiting={})
+        return replace(state, log=ShardState(generation=generation, run=run, tables=log.tables))
+
+    async def _release_changes(self, task: str, name: str | None = None) -> None:
+        """Commit the waiting changes of one table, or of all."""
+        publisher = await self._open_task(task)
+        waiting = (await self._read_state(task)).waiting
+        if names := [other for other in waiting if name in (None, other)]:
+            await self._run(publisher.release_changes, names)
+
+    def _report_writes(self, state: TaskState, publisher: "TablePublisher") -> None:
+        """Tell the user what the task has written in the last day, and why changes wait."""
+        hourly = pacing.add_written_bytes(state.hourly_bytes, 0, self.context.clock())
+        report = WriteReport(self.options.path, sum(hourly.values()))
+        due = {name: publisher.compute_due_time(state, name) for name in state.waiting}
+        if due:
+            report = report._replace(waits_since=min(commit.waits_since for commit in state.waiting.values()))
+        name = max(due, key=due.__getitem__, default="")
+        if due and due[name] > self.context.clock():
+            options = self._tables[name].options
+            label = f"table {name}" if name else "the table"
+            report = report._replace(wait=pacing.explain_wait(label, len(due) - 1, due[name], options))
+            if report.wait != self._wait:
+                self.context.log(report.wait)
+            if pacing.compute_wait(state.tables[name], options) > pacing.MAX_WAIT_SECONDS:
+                self.context.warn(
+                    f"{label} exceeds rewrite_gb_per_day even with one commit an hour; to keep fewer old files, lower "
+                    "retention_days, or run the task on a schedule"
+                )
+        self._wait = report.wait
+        self.context.report_writes(report)
 
     async def _get_buffer(self, batch: Batch) -> "RowBuffer":
         from plugins.lakes.publishing import load_writable
@@ -298,9 +340,16 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             self._truncated.add((name, step.load))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
+        changed = {name for (name, _), buffer in self._buffers.items() if buffer.buffered_bytes}
+        size = sum(buffer.buffered_bytes for buffer in self._buffers.values())
+        is_small = size < GATHER_BYTES and self._records < GATHER_RECORDS and not self._actions
         self._is_committing = True
         await self._run(self._commit_files, expected, to)
         self._is_committing = False
+        if self._shard.changes:
+            await self._run(self._report_writes, self._state, self._publisher)
+        if is_small and changed & self._state.waiting.keys():
+            await asyncio.sleep(GATHER_SECONDS)
 
     def _commit_files(self, expected: Position, to: Checkpoint) -> None:
         from plugins.lakes.publishing import TRUNCATION, join_staged
@@ -332,6 +381,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             return replace(advance_shard(old), tables=old.tables | new)
 
         def add_changes(old: TaskState) -> TaskState:
+            if old.pending and is_same_position(old.log.position, expected):  # a reader has released waiting changes
+                return add_changes(self._publisher.finish_commits())
             return self._add_changes(replace(old, log=advance_shard(self._claim_log(old).log)), staged, actions)
 
         if not shard.changes:
@@ -343,6 +394,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     def _finish_changes(self, actions: Sequence[tuple[str, ChangeStep]]) -> None:
         """Commit to the tables, and forget the loads that were swapped in or have begun again."""
         self._state = self._publisher.finish_commits()
+        if due := [name for name in self._state.waiting if self._publisher.is_due(self._state, name)]:
+            self._state = self._publisher.release_changes(due)
         for name in {name for name, step in actions if step.action == "begin"} & {*self._stored.tables}:
             self._tables[name].store.remove_files(file.name for file in self._stored.tables[name].files)
         self._stored = self._state.log
@@ -382,18 +435,29 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 rows = rows if replaces else join_staged([*earlier, TRUNCATION, rows])
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
         state = replace(state, loads=loads, log=replace(state.log, tables=loaded))
-        return self._publisher.add_commits(state, commits, self._shard.generation)
+        return self._publisher.add_changes(state, commits, self._shard.generation)
 
     async def shutdown(self) -> None:
         """A cancelled commit goes on in its thread, and must find all its files."""
         for buffer in () if self._is_committing else [*self._buffers.values()]:
             with contextlib.suppress(CollectError):  # no commit names these files
                 await self._run(buffer.discard_files)
+        if self._state.waiting and not self._is_committing:
+            waiting = self._state.waiting
+            self._state = replace(self._state, waiting={})
+            try:
+                state = await self._run(self._publisher.release_changes, waiting)
+                await self._run(self._report_writes, state, self._publisher)
+            except CollectError as error:
+                self.context.warn(f"the last changes are not in the tables yet, and the next run commits them: {error}")
 
     # ---- runs
 
     async def publish(self, run: RunSummary) -> None:
-        await self._run((await self._open_task(run.task)).publish_run, run)
+        publisher = await self._open_task(run.task)
+        state = await self._run(publisher.publish_run, run)
+        if (state.log.generation, state.log.run) != (run.generation, run.run):  # else its shard has reported
+            await self._run(self._report_writes, state, publisher)
 
     async def discard_unpublished(self, task: str) -> None:
         await self._run((await self._open_task(task)).discard_runs, None)
@@ -489,8 +553,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     # ---- reading back
 
     async def _open_copy(self, copy: CopyContext) -> LakeTable[Any]:
-        await self._open_task(copy.task)
-        return await self._open_table(self._name_table(copy.stream))
+        await self._release_changes(copy.task, name := self._name_table(copy.stream))
+        return await self._open_table(name)
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
@@ -520,6 +584,13 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def count_copy(self, copy: CopyContext) -> int:
         from plugins.lakes.copies import count_live_rows
 
+        name = self._name_table(copy.stream)
+        if copy.count_limit is not None and (waiting := (await self._read_state(copy.task)).waiting.get(name)):
+            deletes = waiting.staged.deletes  # the regular check for an emptied copy must not end the wait
+            table = await self._open_table(name)
+            rows = await self._run(count_live_rows, table, replace(copy, count_limit=copy.count_limit + deletes))
+            if rows - deletes >= copy.count_limit:
+                return rows - deletes
         return await self._run(count_live_rows, await self._open_copy(copy), copy)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:

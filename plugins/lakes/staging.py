@@ -167,6 +167,7 @@ class RowBuffer:
         self._tables: list[tuple[pa.Table, pa.Array]] = []
         """Rows, and for each whether it is a delete."""
         self._files: list[StagedFile] = []
+        self._deletes = 0
         self._partitions: set[tuple[Any, ...]] = set()
         self.buffered_bytes = 0
 
@@ -300,6 +301,7 @@ class RowBuffer:
             self._files.append(StagedFile(name, "rows", partition))
         if len(deleted):
             self._files.append(StagedFile(write_parquet(self._table.store, {}, schema, [deleted]), "deletes"))
+            self._deletes += len(deleted)
 
     def _count_partition(self, partition: Mapping[str, Any]) -> None:
         self._partitions.add(tuple(partition.values()))
@@ -311,7 +313,9 @@ class RowBuffer:
         """Write the buffered rows, and return the files since the last call."""
         self.write_files()
         files = self._files
+        deletes = self._deletes
         self._files = []
+        self._deletes = 0
         columns = format_columns(self._list_columns(), ())
         key = self.spell_names(self.key)
         return StagedRows(
@@ -321,6 +325,7 @@ class RowBuffer:
             source_key=self.spell_names(self.source_key),
             partition=self._partition,
             files=files,
+            deletes=deletes,
             exact_types=self._exact_types,
         )
 

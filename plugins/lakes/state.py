@@ -41,7 +41,7 @@ class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
 
     `columns`: what they need, as `format_columns` spells it. `written`: the columns that the source has, in lower case.
     `source_key`: the primary key of the source, by which replaced rows keep the values of the user's columns.
-    `exact_types`: see that module.
+    `exact_types`: see that module. `deletes`: the rows in the files of that kind.
     """
 
     columns: Sequence[str] = ()
@@ -51,6 +51,7 @@ class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
     partition: Sequence[str] = ()
     files: Sequence[StagedFile] = ()
     exact_types: Mapping[str, str] = {}
+    deletes: int = 0
 
 
 class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +59,7 @@ class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
 
     `replaces`: the rows of the table are dropped first. `continues`: it is wrong without the earlier commits.
     `removes`: its deletes are those of batches that `removes`, so they are not merely marked with `keep`.
+    `waits_since`: when its first change began to wait, in seconds since the epoch.
     """
 
     staged: StagedRows
@@ -66,6 +68,7 @@ class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
     continues: bool = False
     on_delete: OnDelete = "delete"
     removes: bool = False
+    waits_since: float = 0
 
 
 class TableRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +79,8 @@ class TableRecord(msgspec.Struct, frozen=True, kw_only=True):
         has_added_rows: A commit has found more rows than the one before had left, and they were not replaced since.
         written: The columns that the task has ever written, in lower case. If a record lacks one, it becomes null. An
             upsert keeps the values of all other columns.
+        added_bytes: The size of all data files that the task has ever added.
+        replaced_bytes, committed_at: The level of the leaky bucket in `pacing`, and its time.
 
     """
 
@@ -86,6 +91,9 @@ class TableRecord(msgspec.Struct, frozen=True, kw_only=True):
     marker: int = 0
     rows: int = 0
     expired_at: float = 0
+    added_bytes: int = 0
+    replaced_bytes: int = 0
+    committed_at: float = 0
 
 
 class ShardState(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +114,8 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
         published, shards: The generation and id of the last published run, and its published shards.
         log: The checkpoint of a source that captures changes. Its `tables` are the loads in progress.
         loads: The ids of these loads.
+        waiting: The changes before the checkpoint that are not pending yet; see `pacing`. They follow the pending ones.
+        hourly_bytes: Hours since the epoch -> the size of the data files that the tables have got in that hour.
 
     """
 
@@ -116,6 +126,8 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     pending: dict[str, PendingCommit] = {}
     log: ShardState = ShardState()
     loads: dict[str, str] = {}
+    waiting: dict[str, PendingCommit] = {}
+    hourly_bytes: dict[int, int] = {}
 
 
 class _StateHeader(msgspec.Struct, kw_only=True):

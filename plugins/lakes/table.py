@@ -105,6 +105,14 @@ class LakeSinkOptions(LakeOptions, kw_only=True):
             30,
         ),
     ] = 7
+    rewrite_gb_per_day: Annotated[
+        Annotated[float, msgspec.Meta(ge=0.001)] | Literal["unlimited"],
+        about(
+            "For a source of changes: how many gigabytes of files the commits to one table may replace in a day. "
+            "Beyond that, its changes are collected for up to an hour and committed together.",
+            50,
+        ),
+    ] = 5
 
     def __post_init__(self) -> None:
         super().__post_init__()

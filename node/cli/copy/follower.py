@@ -25,6 +25,7 @@ from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import PLACEHOLDER, fill_stream_name
+from node.spec.units import format_size
 from plugins.option_decoding import find_nearest_name
 
 STATUS_SECONDS = 60.0
@@ -94,6 +95,7 @@ class FollowDisplay(StatusDisplay):
         self._deliver_files = deliver_files
         self._started = time.time()
         self._alerts = 0
+        self._has_explained_wait = False
         self._loading = set[str]()
         self.position = ChangePosition(log=None)
         self.loaded: int | None = None
@@ -106,6 +108,9 @@ class FollowDisplay(StatusDisplay):
         for text in self._node.alerts[self._alerts :]:
             self.print_event(f"warning: {text}")
         self.print_retry(retried)
+        if (wait := task.run and task.run.sink_wait) and not self._has_explained_wait:
+            self._has_explained_wait = True
+            self.print_event(f"note: {wait}")
         self._alerts = len(self._node.alerts)
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
             self._warn_about_slot(position)
@@ -117,8 +122,13 @@ class FollowDisplay(StatusDisplay):
         else:
             age = time.time() - self.position.at
             lag = self.position.lag + (age if age > STALE_SECONDS or retried else 0)
+            if wait and task.changes:
+                lag = max(lag, task.changes.lag_s or 0)
             counts = {"loading": len(self._loading), "stopped": len(self._stopped)}
             notes = "".join(f", {count} {word}" for word, count in counts.items() if count)
+            notes += ", waiting for rewrite_gb_per_day" if wait else ""
+            if task.run and task.run.sink_bytes_per_day:
+                notes += f", {format_size(task.run.sink_bytes_per_day)} written in 24 h"
             self.print_status(f"Following: {written - self.loaded:,} changes, lag {lag:.1f} s{notes}")
 
     def _warn_about_slot(self, position: ChangePosition) -> None:

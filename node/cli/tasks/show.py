@@ -48,7 +48,7 @@ from node.cli.session import (
 )
 from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
 from node.error_summary import summarize_errors
-from node.spec.units import format_duration
+from node.spec.units import format_duration, format_size
 
 PAGE_SIZE = 1000
 MAX_LISTED_FIELDS = 8
@@ -392,6 +392,8 @@ def format_task(task: Task, names: NodeNames) -> str:
     if run is not None:
         head |= {name if name == "run" else f"run {name}": value for name, value in build_run_row(run).items()}
         del head["run warnings"]  # they are among those of the task
+        head["written in 24 h"] = None if run.sink_bytes_per_day is None else format_size(run.sink_bytes_per_day)
+        head["waiting"] = run.sink_wait
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"

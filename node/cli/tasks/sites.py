@@ -43,7 +43,7 @@ from node.cli.session import (
     complete_task_name,
     send_confirmed,
 )
-from node.spec.units import format_duration
+from node.spec.units import format_duration, format_size
 
 MAX_ROWS = 100
 
@@ -359,10 +359,3 @@ def _format_age(seconds: float | None) -> str:
 
 def _format_backlog(records: int, size: int) -> str:
     return f"{records:,} ({format_size(size)})" if records or size else "0"
-
-
-def format_size(size: int) -> str:
-    for unit, length in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if size >= length:
-            return f"{size / length:,.1f} {unit}"
-    return f"{size} B"

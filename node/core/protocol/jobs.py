@@ -14,7 +14,7 @@ from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
-from state.facts import BoundNames, Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
+from state.facts import BoundNames, Drops, Fields, SinkWrites, StageTimes, StreamPlan, StreamProfile, StreamState
 
 AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Job.passed`."""
@@ -249,6 +249,7 @@ class JobCounts(msgspec.Struct, array_like=True):
     schema_changes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
+    writes: SinkWrites | None = None
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

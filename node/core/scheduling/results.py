@@ -245,7 +245,10 @@ class ResultRecorder:
         names = before.names
         if counts.names:  # only what no shard has reported, as thousands of shards repeat them
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
-        shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names)
+        writes = counts.writes or before.writes
+        shard.totals = Totals(
+            read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names, writes
+        )
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
         if not is_companion_name(task.group.name):
@@ -351,7 +354,7 @@ class ResultRecorder:
             return
         if shard is run.step:
             run.published = True
-            run.shards.add_totals(Totals(warnings=shard.totals.warnings))
+            run.shards.add_totals(Totals(warnings=shard.totals.warnings, writes=shard.totals.writes))
             if run.list_failed_shards():
                 self.finish_run(task, run, "failed", error=_describe_failure(run))
             else:

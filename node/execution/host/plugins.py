@@ -35,7 +35,17 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import ChangeContext, TableState
-from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, SITE, Budget, Metrics, Network, Program, SecretHosts
+from collect_node.plugin.context import (
+    MAX_DOWNLOAD,
+    NO_CACHE,
+    SITE,
+    Budget,
+    Metrics,
+    Network,
+    Program,
+    SecretHosts,
+    WriteReport,
+)
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.tables import rename_site_in_key
 from collect_node.schema.access import TenantPolicy
@@ -91,7 +101,7 @@ from plugins.option_decoding import (
 from plugins.registry import PluginRegistry
 from plugins.site_buffer import BUFFER_SINK
 from plugins.table_names import ALL_SCHEMAS
-from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
+from state.facts import SinkWrites, merge_drop_counts, merge_schema_changes, split_shard_key
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""
@@ -229,6 +239,7 @@ class JobPlugins:
         self._is_reload = False
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
+        self._writes: dict[object, SinkWrites] = {}
         self.stream_name = job.stream.name if job.stream else ""
         """The one of several streams to which the job is narrowed."""
         self.stream = self.stream_name or str(self.spec.source.get("stream", ""))
@@ -343,7 +354,9 @@ class JobPlugins:
             from node.remote.remote_sink import connect_sink
 
             assert self._host.ask is not None
-            return await connect_sink(self._host.ask, self.job, index, self._add_notices, self.drain_job)
+            return await connect_sink(
+                self._host.ask, self.job, index, functools.partial(self._add_notices, index), self.drain_job
+            )
         table = self.spec.sink[index]
         if self.writes_to_buffer:
             return BufferSink(self.job, self._host.ask, table, self._note_reload)
@@ -623,7 +636,17 @@ class JobPlugins:
     def warn(self, text: str) -> None:
         self.notices.warnings = merge_schema_changes(self.notices.warnings, (self._mask_notice(text),))
 
-    def _add_notices(self, remote: JobCounts) -> None:
+    def _report_writes(self, report: WriteReport) -> None:
+        since_ms = int(report.waits_since * 1000)
+        self._writes[report.place] = SinkWrites(report.day_bytes, self._mask_notice(report.wait), since_ms)
+
+    def sum_writes(self) -> SinkWrites | None:
+        """Return what the sinks have last reported of their writes; None if none has."""
+        return functools.reduce(SinkWrites.add, [*self._writes.values()]) if self._writes else None
+
+    def _add_notices(self, index: int, remote: JobCounts) -> None:
+        if remote.writes:
+            self._writes[index] = remote.writes
         notices = self.notices
         notices.changed = merge_drop_counts(notices.changed, remote.changed)
         notices.schema_changes = merge_schema_changes(notices.schema_changes, remote.schema_changes)
@@ -898,6 +921,7 @@ class JobPlugins:
             report_schema_change=self.report_schema_change,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),
             warn=self.warn,
+            report_writes=self._report_writes,
             replace_secret=functools.partial(self._replace_secret, table),
             is_run_reading=functools.partial(_check_run_reading, host.ask, self.key)
             if host.ask is not None and self.key.kind in _PLANNED

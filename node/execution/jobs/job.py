@@ -158,7 +158,8 @@ class JobRun:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
-                return {"state": "done", "counts": JobCounts(warnings=self.plugins.notices.warnings)}
+                counts = JobCounts(warnings=self.plugins.notices.warnings, writes=self.plugins.sum_writes())
+                return {"state": "done", "counts": counts}
             case "steps":
                 return await self._run_steps()
             case "warm":
@@ -425,6 +426,8 @@ class JobRun:
         return fields
 
     async def _close_plugins(self) -> None:
+        if (writes := self.plugins.sum_writes()) and writes.waits_since_ms:
+            self.control.shielded = True  # the sink now commits what has waited
         closers = [sink.shutdown for sink in self._sinks]
         if self._pipeline is not None:
             closers += [self._pipeline.close]

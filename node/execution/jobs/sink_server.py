@@ -24,6 +24,7 @@ from collect_node.plugin import (
     SinkTraits,
     TableError,
 )
+from node.core.protocol.jobs import JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -90,6 +91,8 @@ class SinkServer:
             reply = SinkReply(failure=msgspec.convert({**self._describe_error(error), "table": table}, SinkFailure))
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.take_notices()
+        if writes := self._plugins.sum_writes():
+            reply.notices = replace(reply.notices or JobCounts(), writes=writes)
         return reply
 
     async def _call_sink(self, request: SinkRequest, given: dict[str, Any], batch: Batch | None) -> SinkReply:

@@ -19,7 +19,6 @@ from node.execution.host.plugins import Cadence, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from state.facts import (
     STAGES,
-    BoundNames,
     Drops,
     Fields,
     StageTimes,
@@ -213,11 +212,18 @@ class ShardProgress:
             "streams": self._streams,
             "max_cursor": self.max_cursor,
             "letters": self._flush_letters(),
-            "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings(), names=self._get_names()),
+            "counts": self._complete_counts(self.counts),
         }
 
-    def _get_names(self) -> BoundNames | None:
-        return self._plugins.binder.found or None
+    def _complete_counts(self, counts: JobCounts) -> JobCounts:
+        """Add what does not wait for a commit."""
+        return msgspec.structs.replace(
+            counts,
+            written=self.counts.written,
+            warnings=self._list_warnings(),
+            names=self._plugins.binder.found or None,
+            writes=self._plugins.sum_writes(),
+        )
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
@@ -253,9 +259,7 @@ class ShardProgress:
                 token=self._job.token,
                 attempt=self._job.attempt,
                 position=self.position,
-                counts=msgspec.structs.replace(
-                    self._live, written=self.counts.written, warnings=self._list_warnings(), names=self._get_names()
-                ),
+                counts=self._complete_counts(self._live),
                 initial_records=self._initial_records,
                 max_cursor=self.max_cursor,
                 letters=letters,

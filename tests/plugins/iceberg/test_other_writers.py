@@ -92,4 +92,5 @@ async def test_the_names_in_a_manifest_are_ascii(tmp_path: Path) -> None:
     assert lake.read_rows() == [{"省份": "a"}]
     [manifest] = lake.root.glob("t/metadata/*-m0.avro")
     with manifest.open("rb") as file:
-        assert [[*entry["data_file"]["partition"]] for entry in fastavro.reader(file)] == [["_x7701_x4EFD"]]
+        entries: list[Any] = [*fastavro.reader(file)]
+    assert [[*entry["data_file"]["partition"]] for entry in entries] == [["_x7701_x4EFD"]]

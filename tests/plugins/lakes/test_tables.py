@@ -305,12 +305,16 @@ class Mirror:
         self._lake, self._options = lake, {"on_delete": on_delete, "compact_files": 4, **options}
         self.position: int | None = None
 
-    async def open(self) -> LakeSink[Any]:
+    async def create_sink(self) -> LakeSink[Any]:
         async def create_sink(name: str) -> LakeSink[Any]:
             return await self._lake.create_sink(name, **self._options)
 
         sink = await self._lake.kind.sink.create_change_sink(create_sink, is_shared=False)
         assert sink is not None
+        return sink
+
+    async def open(self) -> LakeSink[Any]:
+        sink = await self.create_sink()
         context = SinkContext(task=TASK_ID, run="run", shard="0", mode="upsert", changes=True)
         self.sink, self.position = sink, (await sink.open(context)).position
         return sink

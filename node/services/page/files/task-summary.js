@@ -112,6 +112,8 @@ function renderDetails({ spec, changes, ...task }, nameNode) {
     ['Replication slot', changes?.slot],
     ['Log not yet read', formatBytes(changes?.lag_bytes)],
     ['Log kept by the source', formatBytes(changes?.retained_bytes)],
+    ['Written in 24 hours', formatBytes(task.run?.sink_bytes_per_day)],
+    ['Waiting', task.run?.sink_wait],
     ['Priority', `${task.priority} of 9`],
     ['Rate limit', spec.limits?.rate && `${amount(spec.limits.rate)} a second`],
     ['Scheduled by', task.steward && nameNode(task.steward)],

@@ -1,17 +1,22 @@
 """`collect copy` and `collect diff` with lake tables, judged by deltalake, pyiceberg, SQLite and psql."""
 
 import contextlib
+import re
 import sqlite3
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
+from collect_node import Client
+from node.cli.tasks.show import format_task
 from tests.node.cli.copy.conftest import COMMAND, run_copy
-from tests.node.cli.copy.test_follow import follow_source, wait_for
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.lakes.formats import FORMATS, read_delta
 
 SHOP = """
@@ -100,3 +105,69 @@ def test_a_database_is_copied_and_mirrored(postgresql_logical: str, lake_format:
         wait_for(lambda: read_table("mirror/notes").column_names[-3:] == ["at", "extra", "more"])
     assert is_equal("mirror")
     assert (result := run_diff(shop, f"{lake_format}:mirror")).returncode == 0, result.stdout + result.stderr
+
+
+LARGE_TABLE = """
+    CREATE TABLE t (id int PRIMARY KEY, v int, data bytea);
+    INSERT INTO t SELECT n, 0, (SELECT string_agg(sha512((n * 100 + k)::text::bytea), '') FROM generate_series(1, 30) k)
+    FROM generate_series(1, 12000) n
+"""
+"""It has 23 MB, so its fourth rewrite has to wait."""
+
+
+def sum_mirror_values() -> int:
+    return sum(pa.table(DeltaTable("mirror").scan(columns=["v"]).read_all())["v"].to_pylist())
+
+
+def update_until_waiting(shop: str, is_waiting: Callable[[], bool]) -> int:
+    """Update scattered rows until the mirror waits, and return their number."""
+    for count in range(100, 1000, 100):
+        run_psql(shop, f"UPDATE t SET v = 1 WHERE id % 120 = {count // 100}")
+        wait_for(lambda: is_waiting() or sum_mirror_values() == count)  # noqa: B023 -- it is called at once
+        if is_waiting():
+            assert sum_mirror_values() < count
+            return count
+    pytest.fail("the mirror does not wait")
+
+
+@pytest.mark.slow
+def test_a_mirror_says_why_it_waits_and_commits_at_ctrl_c(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, LARGE_TABLE)
+    with follow_source(shop, "delta:mirror", "--table", "t", "--set", "sink.rewrite_gb_per_day=0.01"):
+        updated = update_until_waiting(shop, lambda: "wait until" in LOG.read_text())
+    assert sum_mirror_values() == updated
+
+
+@pytest.mark.slow
+def test_a_node_shows_what_a_task_writes_and_why_it_waits(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, LARGE_TABLE + "; CREATE TABLE u AS SELECT 1 id")
+    node = RunningNode(Path.cwd(), settings={"network.allow": "127.0.0.1"})
+    with contextlib.closing(node), Client(node.url) as client:
+        node.run(wait_until_ready(node.app))
+        for tables, path in (({"table": "u"}, "one"), ({}, "all/{stream}")):
+            source: dict[str, object] = {"plugin": "sql", "url": shop, **tables}
+            [task] = client.submit({"source": source, "sink": {"plugin": "delta", "path": path}})
+            assert client.wait(task.id).state == "succeeded"
+            size = sum(file.stat().st_size for file in Path(path[:3]).rglob("*.parquet"))
+            assert (run := client.get_task(task.id).run) is not None
+            assert run.sink_bytes_per_day == size
+        source = {
+            "plugin": "postgresql-changes",
+            "url": shop,
+            "table": "t",
+            "idle_timeout": "never",
+            "temporary_slot": True,
+        }
+        [task] = client.submit(
+            {
+                "name": "mirror",
+                "mode": "incremental",
+                "source": source,
+                "sink": {"plugin": "delta", "path": "mirror", "rewrite_gb_per_day": 0.01},
+            }
+        )
+        wait_for(Path(f"mirror/_delta_log/{0:020}.json").exists)
+        updated = update_until_waiting(shop, lambda: "wait until" in format_task(client.get_task(task.id), {}))
+        assert re.search(r"written in 24 h\W+\d\d\.\d MiB", format_task(client.get_task(task.id), {}))
+        client.control_task(task.id, "pause")
+        wait_for(lambda: sum_mirror_values() == updated)
