@@ -51,6 +51,7 @@ nav:
       - Copy with one command: copy.md
       - Tutorial: tutorial.md
       - Concepts: concepts.md
+      - What it cannot do: alternatives.md
   - Guides:
       - Whole jobs:
           - Sample databases: guides/setup.md

@@ -1,8 +1,8 @@
 """`make docs`: writes node.example.toml and the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
-"commands", "node flags", "settings", "plugins", "capabilities", "types read", "types written", or a kind and a name of
-a plugin, such as "sink csv".
+"commands", "node flags", "settings", "plugins", "capabilities", "stores", "types read", "types written", or a kind and
+a name of a plugin, such as "sink csv".
 """
 
 import functools
@@ -23,6 +23,7 @@ from node.cli.node_flags import build_parser
 from node.config.config import read_example_config
 from node.services.catalog import SERVICES
 from plugins.duckdb import types as duckdb_types
+from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
 from plugins.option_decoding import build_schema
@@ -41,6 +42,8 @@ EXPLAINED = (
     r"\n\*\*Parameters\*\*:\n(?=\n+#|\n*\Z)",
 )
 """Parts of the generated help that docs/commands.md says once: the title, how to choose a node, the output."""
+STORE_TABLES = frozenset(STORE_OPTIONS.values())
+"""The tables of options that all file plugins share. docs/places.md lists them once."""
 
 
 def regenerate_page(page: str) -> str:
@@ -62,6 +65,8 @@ def render_part(name: str) -> str:
             return _render_type_tables(reading=direction == "read")
         case ["capabilities"]:
             return _render_capabilities()
+        case ["stores"]:
+            return _render_store_tables()
         case ["plugins"]:
             return _render_plugin_list()
         case [role, plugin]:
@@ -94,16 +99,30 @@ def _render_type_tables(*, reading: bool) -> str:
 def _render_option_tables(shape: dict[str, Any], name: str) -> Iterator[str]:
     """A table of the options of `shape`, then those of the tables in it. `name`: where it stands in a task."""
     for path, meaning, options in describe_tables(shape, name):
+        if path.partition(".")[2] in STORE_TABLES:
+            continue
         if path != name:
             yield f"### `[{'[steps]' if path == 'steps' else path}]`\n\n{meaning}"
-        for option in options:
-            if not option.meaning:
-                raise LookupError(f"describe {option.key!r} with `about`, or in the docstring of its table")
-        rows = [(f"`{option.key}`", _format_type(option), *option[2:5]) for option in options]
-        yield _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
+        yield _render_options(options)
+
+
+def _render_store_tables() -> str:
+    shape = next(info.options for info in _describe_plugins() if (info.kind, info.name) == ("source", "csv"))
+    tables = (table for table in describe_tables(shape, "") if table.path in STORE_TABLES)
+    return "\n\n".join(f"### `{path}`\n\n{meaning}\n\n{_render_options(options)}" for path, meaning, options in tables)
+
+
+def _render_options(options: Sequence[OptionDoc]) -> str:
+    for option in options:
+        if not option.meaning:
+            raise LookupError(f"describe {option.key!r} with `about`, or in the docstring of its table")
+    rows = [(f"`{option.key}`", _format_type(option), *option[2:5]) for option in options]
+    return _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
 
 
 def _format_type(option: OptionDoc) -> str:
+    if option.table and option.key in STORE_TABLES:
+        return f"[table](../places.md#{option.key})"
     return f"[table](#{option.table.replace('.', '')})" if option.table else option.type
 
 

@@ -102,6 +102,7 @@ FILES = {
     "slow.toml": WEATHER + 'schedule = "0 0 1 1 *"',
     "sales.toml": WEATHER.replace("weather", "sales"),
     "orders.toml": WEATHER.replace("weather", "orders") + 'mode = "incremental"\nincremental = {field = "at"}',
+    "tasks/staged.toml": next(text for text in read_blocks(DOCS / "task-file.md", "toml") if "${STAGE" in text),
     "tasks.jsonl": '{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}',
     "moving.toml": WEATHER.replace("weather", "moving"),
     "unusual.toml": 'name = "unusual"\nsource = {plugin = "bench", records = 7}\nsink.plugin = "discard"\n'

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from collect_node.client.contexts import ContextsFile
+from collect_node.client.variables import fill_variables
 from collect_node.plugin.options import OptionProblem
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskFile
@@ -69,7 +70,7 @@ def test_an_example_is_accepted(name: str, tmp_path: Path, monkeypatch: pytest.M
     """A task by the checker of a node, and by that of its configuration what belongs there."""
     monkeypatch.syspath_prepend(PLUGIN)
     text = TOML.get(name) or FILES[name]
-    table = tomllib.loads(text)
+    table = fill_variables(tomllib.loads(text), {}, name)
     if "source" in table:
         check_task(table, folders={"default": str(ROOT)} if name in FILES else {})
     elif "contexts" in table:
