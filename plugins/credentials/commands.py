@@ -26,7 +26,7 @@ class SecretCommand(NamedTuple):
         Raises Retryable if it fails, and Permanent if it cannot be started.
         """
         try:
-            process = subprocess.Popen(  # noqa: S603 -- from node.toml
+            process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 -- from node.toml
                 self.words,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
