@@ -315,6 +315,9 @@ class Mysql(ServerDatabase):
     def is_mariadb(self) -> bool:
         return self._mariadb
 
+    def is_binary_json(self, field: Field) -> bool:
+        return field.native == (mysql_types.SYSTEM, "json") and not self._mariadb
+
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 

@@ -834,6 +834,9 @@ class Postgresql(ServerDatabase):
         """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
         return f"ROW({', '.join(left)})::text <> ROW({', '.join(right)})::text"
 
+    def is_binary_json(self, field: Field) -> bool:
+        return field.native is not None and (field.native[0], field.native[1].rstrip("[]")) == ("postgresql", "jsonb")
+
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         return NUL in text
 

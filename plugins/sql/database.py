@@ -919,6 +919,10 @@ class Database(abc.ABC):
         """Check that inserting rows with new keys into a table is faster than upserting them, with the same effect."""
         return False
 
+    def is_binary_json(self, field: Field) -> bool:  # noqa: ARG002 -- for others
+        """Check whether a column of this database stores JSON parsed, so that an object cannot repeat a key."""
+        return False
+
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         """Check quickly whether the records may have a value that no column can hold. `text`: their JSON."""
         return False

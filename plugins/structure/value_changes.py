@@ -6,14 +6,13 @@ of the source for them, and each comparison searches the rows that it reads.
 Another spelling of the same value is no loss: the spaces in JSON, the capitals in a UUID, or "+7" in an integer.
 """
 
-import json
 import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin import Field
-from plugins.mysql.dialect import Mysql
 from plugins.sql.database import Database
+from plugins.sql.duplicate_keys import has_duplicate_keys
 
 _OFFSET = re.compile(r":\d\d(\.\d*)? ?[+-][0:]*[1-9][\d:]*\s*$")
 
@@ -31,28 +30,6 @@ class ValueChange(NamedTuple):
     applies_to: Callable[[str], object]
     patterns: Sequence[str]
 
-
-def has_duplicate_keys(text: str) -> bool:
-    """Check the objects of a JSON text at all levels. Keys are compared without their escapes."""
-    try:
-        _DECODER.decode(text)
-    except (_DuplicateKey, RecursionError):  # what is too deep to check is not proven
-        return True
-    except ValueError:  # the sink refuses it
-        pass
-    return False
-
-
-class _DuplicateKey(Exception):
-    pass
-
-
-def _require_unique_keys(pairs: list[tuple[str, object]]) -> None:
-    if len(dict(pairs)) < len(pairs):
-        raise _DuplicateKey
-
-
-_DECODER = json.JSONDecoder(object_pairs_hook=_require_unique_keys, parse_int=len, parse_float=len, strict=False)
 
 _DUPLICATE_KEYS = ValueChange(
     "duplicate-keys",
@@ -80,7 +57,7 @@ _TIME_OFFSET = ValueChange(
 def choose_value_change(source: Database, sink: Database, given: Field, target: Field) -> ValueChange | None:
     """Return what the sink's column `target` may do to the values of the source's column `given`, if anything."""
     is_text = given.type.kind == "text" or given.inferred
-    if _is_binary_json(sink, target) and not _is_binary_json(source, given):
+    if sink.is_binary_json(target) and not source.is_binary_json(given):
         is_json = given.type.kind == "json" or _get_declaration(given).startswith("json")
         return _DUPLICATE_KEYS if is_text or is_json else None
     if is_text and target.is_padded and not given.is_padded:
@@ -90,9 +67,3 @@ def choose_value_change(source: Database, sink: Database, given: Field, target: 
 
 def _get_declaration(field: Field) -> str:
     return field.native[1] if field.native else ""
-
-
-def _is_binary_json(db: Database, field: Field) -> bool:
-    if isinstance(db, Mysql):
-        return _get_declaration(field) == "json" and not db.is_mariadb
-    return bool(field.native and field.native[0] == "postgresql" and field.native[1].rstrip("[]") == "jsonb")

@@ -34,6 +34,7 @@ from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, tra
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
+from plugins.sql.duplicate_keys import count_duplicate_keys
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.tables.sites import SITE_TYPES
@@ -139,6 +140,7 @@ class TableFitter(SinkPart):
             lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
             if not (columns or lacks_index):
                 self._refuse_coerced_values(batch, fitted.values, checks)
+                self._count_dropped_members(stored, declared, fitted)
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.site and table is None:
@@ -175,6 +177,20 @@ class TableFitter(SinkPart):
             fitted.table = cast
         else:
             fitted.values = self._list_plain_values(cast, evolution, batch) or evolution.convert_batch(batch)
+
+    def _count_dropped_members(self, stored: Sequence[Field], declared: Schema, fitted: FittedBatch) -> None:
+        """Count the JSON texts of a source that repeat a key, if their column keeps only its last value."""
+        fold = self.db.fold_case
+        binary = {fold(column.name) for column in stored if self.db.is_binary_json(column)}
+        for field in declared.fields if binary else ():
+            has_texts = field.native or field.null_texts or not field.inferred
+            if fold(field.name) not in binary or not has_texts:
+                continue
+            values = fitted.values.get(field.name, [])
+            if fitted.table is not None and field.name in fitted.table.column_names:
+                values = fitted.table[field.name].to_pylist()
+            if count := count_duplicate_keys(values):
+                fitted.changed[field.name, "a JSON object that repeats a key kept only its last value"] += count
 
     async def _restrict_site_fields(
         self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]
