@@ -17,6 +17,7 @@ from tests.docs.tasks import TASKS
 from tests.node.cli.copy.conftest import run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import ScratchDatabase
 from tests.plugins.kafka import events
 from tests.plugins.kafka.events import Message
 from tests.plugins.kafka.registry import ImitatedRegistry, encode_avro, run_registry
@@ -126,6 +127,25 @@ def test_our_topics_lose_no_value_and_show_no_masked_one(postgresql_logical: str
     mirror = create_database(postgresql)
     copy(f"{kafka}/{prefix}.public.odd", mirror, "--sink-table", "odd")
     assert read_rows(mirror, "odd") == read_rows(database, "odd")
+
+
+def test_the_changes_of_mysql_become_events_too(mariadb: str, kafka: str) -> None:
+    database = ScratchDatabase(mariadb)
+    database.run("CREATE TABLE t (id bigint unsigned PRIMARY KEY, span time(6), day date)")
+    database.run("INSERT INTO t VALUES (1, '-838:59:58.5', '2024-01-02')")
+    arguments = (database.url, kafka, "--follow", "--set", "source.idle_timeout=0.1")
+    copy(*arguments)
+    database.run("UPDATE t SET day = NULL", "DELETE FROM t")
+    copy(*arguments)
+    *messages, tombstone = events.wait_for_events(kafka, f"{database.name}.{database.name}.t", 4)
+    row = {"id": "AQ==", "span": -3_020_398_500_000, "day": 19724}
+    payloads = [json.loads(message.value or "")["payload"] for message in messages]
+    assert [(payload["op"], payload["before"], payload["after"]) for payload in payloads] == [
+        ("r", None, row),
+        ("u", row, row | {"day": None}),
+        ("d", row | {"day": None}, None),
+    ]
+    assert (tombstone.key, tombstone.value) == (messages[0].key, None)
 
 
 @pytest.mark.parametrize("table", events.TOPICS)
