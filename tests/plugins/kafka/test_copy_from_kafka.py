@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from collect_node import AsyncClient
 from node.cli.tasks.show import format_task
-from tests.docs.tasks import TASKS, WITH_KAFKA
+from tests.docs.tasks import TASKS
 from tests.node.cli.copy.conftest import _home, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.plugins.databases import query_file
@@ -87,8 +87,7 @@ def test_a_failed_run_is_continued_and_reports_what_has_expired_since(kafka: str
 async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str, tmp_path: Path) -> None:
     topic = ScratchTopic(kafka, 2)
     topic.send(make_rows(0, 5))
-    (name,) = WITH_KAFKA
-    spec = tomllib.loads(TASKS[name]) | {"schedule": "every 365d"}
+    spec = tomllib.loads(TASKS["kafka-1"]) | {"schedule": "every 365d"}
     del spec["source"]["password"]
     spec["source"] |= {"url": kafka, "topic": topic.name, "group": topic.name}
     mesh = Mesh(tmp_path / "mesh", "a")
