@@ -570,7 +570,7 @@ async def test_a_json_column_that_drops_a_repeated_key_says_so(db: Loader) -> No
     texts = ['{"a": 1, "a": 2}', '[{"b": {"c:": 1, "c\\u003a": 2}}]', '{"a": {"a": "a:1"}}', "7"]
     schema = Schema((Field("id", parse_type("int32")), Field("doc", parse_type("json"))))
     assert await db.load([{"id": n, "doc": JsonText(text)} for n, text in enumerate(texts)], schema) == []
-    stored = [str(doc) for (doc,) in db.run_sql("SELECT doc FROM t ORDER BY id")]
+    stored = [str(doc) for _, doc in db.run_sql("SELECT id, doc FROM t")]
     dropped = sum(text.count("1") > doc.count("1") for text, doc in zip(texts, stored, strict=True))
     assert dropped == (2 if db.server in ("postgresql", "mysql8") else 0)
     notice = str(("doc", "a JSON object that repeats a key kept only its last value", dropped))
