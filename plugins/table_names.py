@@ -7,6 +7,7 @@ schema is put in double quotes if it has a dot. Two tables therefore never have 
 
 import re
 from fnmatch import fnmatchcase
+from urllib.parse import unquote
 
 ALL_SCHEMAS = "*"
 """The value of the option `schema` with which the names of tables are qualified."""
@@ -45,3 +46,8 @@ def matches_name(pattern: str, name: str) -> bool:
     has_wildcard = any(wildcard in pattern for wildcard in "*?[")
     includes_default = bool(dot) and has_wildcard and schema in (ALL_SCHEMAS, *DEFAULT_SCHEMAS)
     return includes_default and "." not in name and fnmatchcase(name, table)
+
+
+def decode_folder_name(folder: str) -> str:
+    """Return the name of the table that a sink keeps in this folder."""
+    return unquote(re.sub(r"~(?=[0-9A-F]{2})", "%", folder))

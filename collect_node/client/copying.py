@@ -231,7 +231,7 @@ def _finish_reading(child: CopyProcess, *, check: bool) -> CopyResult:
 
 
 def _report_result(result: CopyResult, *, check: bool) -> CopyResult:
-    for warning in [*result.warnings, *(f"{n:,} changed: {why}" for why, n in result.changed_values.items())]:
+    for warning in [*result.warnings, *result.describe_changed_values()]:
         logging.getLogger("collect_node").warning("%s", warning)
     if check and result.state != "succeeded":
         raise CopyFailed(result)

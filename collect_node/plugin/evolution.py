@@ -20,6 +20,7 @@ Each change to an existing destination is reported to the user.
 """
 
 import contextlib
+import json
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from itertools import chain
@@ -49,6 +50,9 @@ if TYPE_CHECKING:
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
 _ZERO_DATE = "a zero date was stored as null"
+TYPED_COLUMNS = "columns that are not text"
+"""Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
+_NULL_REMEDY = " in the source"
 
 
 def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -60,6 +64,12 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
         values = list(chain.from_iterable(map(dict.values, records)))
         return {name: values[index :: len(names)] for index, name in enumerate(names)}
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
+
+
+def describe_null_text(text: str) -> str:
+    """Say that a marker such as NA was taken for null, although the source does not declare it."""
+    declared = json.dumps([text])
+    return f"the text {text} was stored as null; if it marks a missing value, set null = {declared}{_NULL_REMEDY}"
 
 
 def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
@@ -289,7 +299,7 @@ class SchemaEvolution:
 
     def _report_changed_values(self) -> None:
         for (name, reason), count in self._changed_values.items():
-            self._context.count_changed_values(name, reason, count)
+            self._context.count_changed_values(TYPED_COLUMNS if reason.endswith(_NULL_REMEDY) else name, reason, count)
 
     def _find_missing_columns(self, names: Collection[str]) -> list[str]:
         """Return the NOT NULL columns of the sink's own making that the fields do not fill."""
@@ -483,7 +493,7 @@ class SchemaEvolution:
 
     def _count_null_texts(self, column: Field, text: str, count: int) -> None:
         if text:  # an empty field is how CSV writes null
-            self._count_changed_values(column, f"the text {text} was stored as null", count)
+            self._count_changed_values(column, describe_null_text(text), count)
 
     def _count_changed_values(self, column: Field, reason: str, count: int) -> None:
         if count:

@@ -1,7 +1,7 @@
 """What the API says about backups, and about tasks that come from a backup or another mesh."""
 
 import base64
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 import msgspec
 
@@ -53,13 +53,16 @@ class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):
     """A request to create tasks from their histories.
 
     With `plan`, nothing changes. With `check`, each task is validated as in a submit. Unfinished tasks arrive paused,
-    unless you set `resume`.
+    unless you set `resume`. `spec` is a task file that takes the place of the definition in a single history. The task
+    keeps its cursor, unless you set `start_over`.
     """
 
     histories: Annotated[list[TaskHistory], msgspec.Meta(max_length=MAX_HISTORIES)]
     plan: bool = False
     check: bool = False
     resume: bool = False
+    spec: dict[str, Any] | None = None
+    start_over: bool = False
 
 
 class ImportResult(msgspec.Struct):

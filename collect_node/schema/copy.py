@@ -68,3 +68,9 @@ class CopyResult(msgspec.Struct, kw_only=True):
     error: CopyFailure | None = None
     overlaps: bool = False
     followed: bool = False
+
+    def describe_changed_values(self) -> list[str]:
+        """Return one sentence for each entry of `changed_values`."""
+        return [
+            f"{count:,} value{'s' * (count != 1)} changed in {reason}" for reason, count in self.changed_values.items()
+        ]

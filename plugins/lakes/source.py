@@ -5,7 +5,6 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
-from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
+from plugins.table_names import decode_folder_name
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -96,7 +96,7 @@ class LakeSource(Source[OptionsT]):
             folders = await asyncio.to_thread(self._list_tables, store)
         pattern = re.compile("(.+)".join(map(re.escape, last.split(PLACEHOLDER))))
         paths = {match[1]: parent + folder for folder in folders if (match := pattern.fullmatch(folder))}
-        names = {unquote(re.sub(r"~(?=[0-9A-F]{2})", "%", label)): location for label, location in paths.items()}
+        names = {decode_folder_name(label): location for label, location in paths.items()}
         return names if len(names) == len(paths) else paths
 
     def _list_tables(self, store: FileStore) -> list[str]:

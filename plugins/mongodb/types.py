@@ -23,7 +23,7 @@ from bson.int64 import Int64
 from bson.objectid import ObjectId
 
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
-from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node.plugin.evolution import MAX_FIELDS, TYPED_COLUMNS, describe_null_text, transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
@@ -200,7 +200,7 @@ class DocumentEncoder:
             return value if type(value) in _PLAIN_CLASSES else self._encode_value(name, value)
         if value in field.null_texts:
             if value:  # an empty field is how CSV writes null
-                self.changed[name, f"the text {value} was stored as null"] += 1
+                self.changed[TYPED_COLUMNS, describe_null_text(value)] += 1
             return None
         if field.null_texts and is_number_like_code(value, field.type):
             return value

@@ -209,7 +209,8 @@ class CatalogTable(msgspec.Struct, frozen=True):
     def _find_identity_fault(self, relation: "CatalogTable | CatalogPartition") -> str:
         """Say why the log cannot name the rows of this table or of one of its partitions; "" if it can."""
         if not relation.identity:
-            return "it has no replica identity" if relation is self else "a partition has no replica identity"
+            subject = "it" if relation is self else "a partition"
+            return f"{subject} has no primary key or other replica identity that tells which row was changed"
         if generated := self._generated.intersection(relation.key):
             return f"its key has the generated column {min(generated)}, which is not in the log"
         if relation.identity == "full":

@@ -4,8 +4,10 @@ command       the options of the command
 session       one call: its questions, its signals and its exit code
 arguments     turns the arguments into a task, and writes it as a task file
 saving        adapts a task to a mesh, and lists what the mesh needs for it
+receipts      what a copy leaves, so that a task can continue it
 job           a checked task, its state folder and its locks
 files         local files: standard input and output, and the single file that a copy produces
+folders       recognises the folders that a copy has written
 workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end

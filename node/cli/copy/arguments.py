@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
@@ -18,6 +19,7 @@ from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.change_events import choose_event_source
 from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
+from node.cli.copy.folders import explain_folder, is_local_folder, list_table_folders, locate_manifest
 from node.cli.copy.functions import add_functions
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
@@ -28,13 +30,14 @@ from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
-from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
+from node.spec.streams import PLACEHOLDER, is_stream_pattern, matches_stream, name_stream_folder
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
+from plugins.files.outputs import MANIFEST_FILE
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
-from plugins.table_names import ALL_SCHEMAS, qualify_name
+from plugins.table_names import ALL_SCHEMAS, decode_folder_name, qualify_name
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
@@ -84,7 +87,7 @@ class CopyArguments:
         return [f"--{spelled.get(name, name).replace('_', '-')}" for name in names]
 
     def __post_init__(self) -> None:
-        """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""
+        """Turn `delta:PATH`, and the folder of an existing table, into a path with a format."""
         for role in ("source", "sink"):
             named, address = addresses.split_lake_format(getattr(self, role))
             given = getattr(self, f"{role}_format")
@@ -95,10 +98,47 @@ class CopyArguments:
                     raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
                 named = actual
                 address = address.rstrip("/")
-            elif role == "source" and (given or named) in addresses.LAKE_FORMATS and _is_lake_folder(address):
-                address = f"{address.rstrip('/')}/{PLACEHOLDER}"
+            elif role == "source":
+                address, named = _resolve_folder(address, given or named)
             object.__setattr__(self, role, address)
             object.__setattr__(self, f"{role}_format", given or named)
+
+
+def _resolve_folder(address: str, file_format: str) -> tuple[str, str]:
+    """Return the path and the format of a source that may be a folder of lake tables, or of one table's files."""
+    formats = {lake_format for _, lake_format in list_table_folders(address).values()}
+    if not file_format and len(formats) == 1:
+        file_format = formats.pop()
+    if file_format in addresses.LAKE_FORMATS and _is_lake_folder(address):
+        return f"{address.rstrip('/')}/{PLACEHOLDER}", file_format
+    return locate_manifest(address, file_format)
+
+
+def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
+    """Return a copy for each chosen table, if the source is a local folder of tables. Raises UsageError."""
+    if not (folders := list_table_folders(arguments.source)):
+        return {}
+    for pattern in arguments.tables:
+        if not any(matches_stream(pattern, name) for name in folders):
+            raise UsageError(f"--table {pattern}: {arguments.source} has no such table; it has {', '.join(folders)}")
+    names = [name for name in folders if any(matches_stream(pattern, name) for pattern in arguments.tables or ["*"])]
+    if len(names) > 1:
+        sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
+        if sink["plugin"] == CALLER:
+            raise explain_folder(arguments.source)
+        _name_destination(sink, PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
+    is_table = len(names) == 1 and arguments.sink_format in addresses.LAKE_FORMATS and not arguments.sink.endswith("/")
+    is_lake = arguments.sink_format in addresses.LAKE_FORMATS and PLACEHOLDER not in arguments.sink and not is_table
+    return {
+        name: dataclasses.replace(
+            arguments,
+            source=folders[name][0],
+            sink=f"{arguments.sink.rstrip('/')}/" if is_lake else arguments.sink.replace(PLACEHOLDER, name),
+            tables=(name,),
+            sink_table=arguments.sink_table.replace(PLACEHOLDER, name),
+        )
+        for name in names
+    }
 
 
 def _is_lake_folder(address: str) -> bool:
@@ -147,6 +187,8 @@ def build_task(
     arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry, *, has_events: bool = False
 ) -> DraftTask:
     """Build the task. Its credentials become secrets. Raises UsageError. `has_events`: see `change_events`."""
+    if is_local_folder(connections["source"].url) and arguments.source_format not in addresses.LAKE_FORMATS:
+        raise explain_folder(arguments.source)
     arguments = _take_url_tables(arguments, connections)
     source_format = arguments.source_format or detect_member_format(connections["source"].url)
     source = _build_endpoint("source", connections["source"], source_format)
@@ -157,7 +199,7 @@ def build_task(
         if (connection := _name_connection(role, table, address, connections[role]))
     ]
     stem = _name_source(connections["source"].url)
-    name = re.sub(r"[^a-z0-9]+", "-", stem.lower())[:63].strip("-") or "copy"
+    name = to_task_name(stem)
     task: Table = {"name": name, "source": source, "sink": sink}
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
@@ -223,6 +265,10 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
     place = place if "://" in place else os.path.abspath(place)  # noqa: PTH100 -- links keep their names
     selection = [place, arguments.schema, sorted(arguments.tables), arguments.query]
     task["name"] = f"{name[:54].rstrip('-')}-{hash_value(selection)[:8]}"
+
+
+def to_task_name(text: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower())[:63].strip("-") or "copy"
 
 
 def _take_url_tables(arguments: CopyArguments, connections: dict[str, ConnectionSpec]) -> CopyArguments:
@@ -352,6 +398,9 @@ def _name_source(address: str) -> str:
         return "stdin"
     if parse_caller_address(address):
         return "data"
+    if address.endswith(f"/{MANIFEST_FILE}") and not is_pattern(address):
+        folder = Path(os.path.abspath(address)).parent  # noqa: PTH100 -- links keep their names
+        return decode_folder_name(folder.name) or "data"
     if addresses.find_system(address):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme

@@ -21,6 +21,7 @@ import msgspec
 
 from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
+from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskSpec
@@ -31,6 +32,7 @@ from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpo
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
+from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
@@ -123,6 +125,7 @@ class Copier:
         """The work folder of a single file has rows of earlier runs."""
         self._keeps_state = True
         self._is_abandoned = False
+        self._has_begun = False
         self._run = ""
         self._shown_warnings: dict[str, list[str] | None] = {}
 
@@ -133,7 +136,7 @@ class Copier:
         try:
             await self._copy_streams()
         finally:
-            await self._node.close()
+            await self._close_node()
             if self._run and (not self._keeps_state or self._is_abandoned):
                 await self._discard_staged_rows()
             if not self._keeps_state:
@@ -152,6 +155,9 @@ class Copier:
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         self._shown_warnings = self._list_shown_warnings()
         await self._prepare_run()
+        self._has_begun = True
+        if self._job.adds_records:  # the history of the last call is out of date, even if this one is killed
+            self._store_receipt(None)
         had_state = self._keeps_state
         self._keeps_state = True
         self._node.start_scheduling()
@@ -170,6 +176,38 @@ class Copier:
         self._run = self._run if code else ""
         self._finish_run(task, code)
         await self._note_differences(task)
+
+    async def _close_node(self) -> None:
+        """Stop the node, and leave its history if a task could continue from it."""
+        ledger = None
+        try:
+            if self._has_begun and self._job.receipt and self._can_hand_over(self._node.open_task().describe_task()):
+                ledger = self._node.load_ledger()
+        finally:
+            await self._node.close()
+        if ledger is not None:
+            with contextlib.suppress(OSError):  # the copy itself is complete
+                self._store_receipt(self._node.export_history(ledger))
+
+    def _can_hand_over(self, task: Task) -> bool:
+        return task.state in (TERMINAL if self._job.adds_records else ("succeeded", "partial"))
+
+    def _store_receipt(self, history: TaskHistory | None) -> None:
+        job = self._job
+        if job.receipt is None:
+            return
+        reloads = bool(job.task.spec.source.get("temporary_slot"))
+        replaces = reloads and job.task.spec.sink[0]["plugin"] not in FILE_PLUGINS  # a folder keeps its history
+        dropped = tuple(describe_sink(sink.table) for sink in self._list_sinks() if replaces and sink.keeps_rows)
+        receipt = Receipt(
+            folder=str(job.folder),
+            history=history,
+            reloads=reloads,
+            losses=[Loss(effect=Risk.DROPS_KEPT.value, tables=dropped)] if dropped else [],
+            single_files=[(str(work), str(target)) for work, target in job.list_single_files()],
+            origin=self._qualify_origin(job.origin),
+        )
+        write_receipt(job.receipt, receipt)
 
     # ---- before the run
 

@@ -19,11 +19,12 @@ from typing import Any
 
 import msgspec
 
-from collect_node.platform.files import replace_path, sync_file, sync_folder
+from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
 from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path
 from collect_node.plugin.tree import is_pattern
-from node.cli.failures import UsageError
+from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
+from plugins.files.outputs import adopt_single_file, locate_parts
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
 from state.storage.durable import replace_file
@@ -43,6 +44,23 @@ def hash_value(value: object) -> str:
 def locate_state_folder() -> Path:
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 -- never raises
     return Path(os.path.realpath(home), "collect")
+
+
+@contextlib.contextmanager
+def hold_lock(name: str, problem: str) -> Iterator[None]:
+    """Hold a lock of the state folder. Raises CommandError with `problem` if another process has it."""
+    folder = locate_state_folder() / "locks"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with (folder / name).open("a+") as file:
+        try:
+            lock_file(file.fileno(), waits=False)
+        except BlockingIOError:
+            holder = (folder / name).read_text() or "unknown"
+            raise CommandError(f"{problem} (process {holder}); wait for it, or stop it") from None
+        file.truncate(0)
+        file.write(str(os.getpid()))
+        file.flush()
+        yield
 
 
 def to_node_path(path: str | Path) -> str:
@@ -169,6 +187,20 @@ def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> 
     sync_folder(target.parent)
 
 
+def hand_over_file(work: Path, target: Path, *, origin: str, task: str) -> None:
+    """Let the task with this id write a single file, unless somebody else has changed it. Raises OSError.
+
+    A node keeps the parts of the file in a hidden folder next to it. A full copy has kept none.
+    """
+    if locate_parts(target).exists() or is_foreign_file(target, origin):
+        return
+    if locate_parts(work).is_dir():
+        locate_parts(work).rename(locate_parts(target))
+    elif target.exists():
+        adopt_single_file(target, task)
+    shutil.rmtree(work.parent, ignore_errors=True)
+
+
 def detect_member_format(address: str) -> str:
     """Return the format of the members of a local archive whose name has none; otherwise "". Raises UsageError."""
     suffix, compression = addresses.split_suffix(address)
@@ -246,9 +278,9 @@ def _lock_database(path: Path) -> Iterator[Any]:
     with path.open("rb") as file:
         is_duckdb = file.read(12).endswith(b"DUCK")
     if is_duckdb:
-        from plugins.duckdb.file import lock_file
+        from plugins.duckdb.file import lock_file as lock_duckdb
 
-        with lock_file(path) as db:
+        with lock_duckdb(path) as db:
             yield db
     else:
         with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True)) as lite:

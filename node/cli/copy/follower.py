@@ -198,6 +198,9 @@ class Follower(Copier):
         has_slot = self._registry.format_release(source)
         return bool(has_slot) and not self._has_temporary_slot
 
+    def _can_hand_over(self, task: Task) -> bool:  # noqa: ARG002 -- its run has no end
+        return True
+
     def _translate(self, text: str) -> str:
         """With a temporary slot, no call can load a single table."""
         return text if self._has_temporary_slot else translate_table_refresh(text)

@@ -12,7 +12,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.platform import find_unsupported
-from collect_node.platform.files import lock_file
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
 from collect_node.plugin.tree import matches_pattern
@@ -22,9 +21,10 @@ from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default
 from node.cli.copy.change_events import find_event_source
 from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
+from node.cli.copy.receipts import DEFINING_KEYS, locate_receipt
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
-from node.cli.failures import UsageError
+from node.cli.failures import CommandError, UsageError
 from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
@@ -34,6 +34,8 @@ from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connecti
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
@@ -41,6 +43,7 @@ from node.spec.streams import PLACEHOLDER, name_stream_folder
 from node.systems import find_table_option
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
+from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 from plugins.table_names import ALL_SCHEMAS
@@ -75,7 +78,7 @@ class CopyJob:
     """`folder`: its state. `origin`: a digest of what it reads. `spool`: the folder for its standard output, if any.
 
     `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
-    `channel`: see `CopyArguments`.
+    `channel`: see `CopyArguments`. `definition`: a digest of all that decides which rows the sinks hold.
     """
 
     task: CheckedSpec
@@ -87,6 +90,14 @@ class CopyJob:
     scratch: Path
     letters_file: Path
     channel: int | None
+    definition: str
+
+    @property
+    def receipt(self) -> Path | None:
+        """The file through which a task can continue this copy; None if no node could run it."""
+        if self.spool or self.is_piped or self.channel or self.task.spec.limit is not None:
+            return None
+        return locate_receipt(self.task.name, self.definition)
 
     @property
     def other_origin(self) -> str:
@@ -148,6 +159,7 @@ def prepare_jobs(
             scratch=scratch,
             letters_file=_name_folder(lasting, table, task) / "dead-letters.jsonl",
             channel=channel,
+            definition=_hash_definition(task, registry, list_digests(config.exec, table)),
         )
         for task in _check_task(table, draft, config, registry)
     ]
@@ -169,6 +181,21 @@ def _hash_task(table: Table, config: Config) -> str:
     if digests := list_digests(config.exec, table):
         load["digests"] = digests
     return files.hash_value(load)
+
+
+def _hash_definition(task: CheckedSpec, registry: Registry, digests: object) -> str:
+    """Digest the task without the way in which it connects. So a connection can take the place of its URL."""
+
+    def reduce_table(role: str, table: Table) -> object:
+        options = drop_operational_options(registry.find_plugin(role, table["plugin"]), table)
+        kept = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, "temporary_slot")}
+        return kept, locate_endpoint(table)
+
+    spec = task.spec
+    definition = {key: getattr(spec, key) for key in DEFINING_KEYS}
+    definition["source"] = reduce_table("source", spec.source)
+    definition["sink"] = [reduce_table("sink", table) for table in spec.sink]
+    return files.hash_value([definition, digests])
 
 
 def _name_folder(folder: Path, table: Table, task: CheckedSpec) -> Path:
@@ -312,7 +339,8 @@ def _choose_shards(table: Table) -> int | None:
     cores = os.cpu_count() or 1
     file = files.to_local_path(source.get("path")) if isinstance(source, dict) else None
     with contextlib.suppress(OSError, ValueError):
-        if file and file.is_file() and file.stat().st_size < SMALL_FILE_BYTES and "mode" not in table:
+        is_small = file and file.name != MANIFEST_FILE and file.is_file() and file.stat().st_size < SMALL_FILE_BYTES
+        if is_small and "mode" not in table:
             return 1
     return cores if cores > 4 else None
 
@@ -357,22 +385,15 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
 @contextlib.contextmanager
 def lock_job(job: CopyJob) -> Iterator[None]:
     """Keep other commands from running the same copy, or from writing the same file. Raises CopyFailed."""
-    folder = files.locate_state_folder() / "locks"
-    folder.mkdir(mode=0o700, exist_ok=True)
     names = {} if job.folder.is_relative_to(job.scratch) else {job.folder.name: "the same copy is already running"}
     for _, target in job.list_single_files():
         names[files.hash_value(os.fsencode(target))] = f"another copy is writing {target}"
     with contextlib.ExitStack() as stack:
         for name, problem in names.items():
-            file = stack.enter_context((folder / name).open("a+"))
             try:
-                lock_file(file.fileno(), waits=False)
-            except BlockingIOError:
-                holder = (folder / name).read_text() or "unknown"
-                raise CopyFailed(f"{problem} (process {holder}); wait for it, or stop it", "already-running") from None
-            file.truncate(0)
-            file.write(str(os.getpid()))
-            file.flush()
+                stack.enter_context(files.hold_lock(name, problem))
+            except CommandError as error:
+                raise CopyFailed(str(error), "already-running") from None
         yield
 
 

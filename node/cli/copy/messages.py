@@ -83,6 +83,12 @@ def translate_message(text: str, *, has_file: bool = False) -> str:
     return sanitize_text(shorten_paths(text))
 
 
+def translate_null_remedy(text: str) -> str:
+    """Name the argument for the markers of null. The rest of the text has names of columns, which must stay."""
+    pattern = r"set null = (\[.*\]) in the source"
+    return re.sub(pattern, lambda match: f"add --set {shlex.quote(f'source.null={match[1]}')}", text)
+
+
 def translate_table_refresh(text: str) -> str:
     """Rewrite the command that loads one table again. `translate_message` would make it a refresh of all tables."""
     return re.sub(r"run `collect [^`]*(--full-refresh --stream [^`]*)`", r"repeat the command with \1", text)

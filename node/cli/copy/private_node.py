@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.schema.backup import TaskHistory
 from gossip.member import Member, MemberState
 from node.calls import handles
 from node.cli.copy.files import shorten_paths
@@ -45,6 +46,8 @@ from node.spec.check import CheckedSpec
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 from state.commands import Command
+from state.ledger import Ledger
+from state.storage.archive import compress_facts
 
 if TYPE_CHECKING:
     from node.membership.membership import Membership
@@ -228,3 +231,11 @@ class PrivateNode(LocalNode):
     async def close(self) -> None:
         """Let the running shards commit, then stop the workers."""
         await self._exit_stack.aclose()
+
+    def load_ledger(self) -> Ledger:
+        """Return the facts of the task. They stay readable after `close`, which may add to them."""
+        self.driver.compactor.restore_batch(self._submission.slot, self._submission.batch)
+        return self.core.replicator.ensure_ledger(self._submission.slot)
+
+    def export_history(self, ledger: Ledger) -> TaskHistory:
+        return TaskHistory.from_bytes(self._task_id, compress_facts(list(ledger.iter_facts())))

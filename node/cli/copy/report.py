@@ -2,6 +2,7 @@
 
 import re
 import sys
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self, get_args
@@ -39,16 +40,20 @@ class ProgressBars:
     ) -> None:
         self._streams = streams
         self._groups = groups
+        self._first_counts: dict[int, tuple[float, int]] = {}
+        """For each bar, when it first had rows, and how many. Those may be from an interrupted call."""
         self._progress = _create_progress() if is_shown else None
 
     def __enter__(self) -> Self:
         if (progress := self._progress) is not None:
             is_few = len(self._streams) <= MAX_BARS
             self._bars = [
-                progress.add_task(sanitize_text(_name_stream(stream)), total=None, rows=0, note="", visible=is_few)
+                progress.add_task(
+                    sanitize_text(_name_stream(stream)), total=None, rows=0, rate="", note="", visible=is_few
+                )
                 for stream in self._streams
             ]
-            self._total_bar = progress.add_task("", total=len(self._streams), rows=0, note="", visible=False)
+            self._total_bar = progress.add_task("", total=len(self._streams), rows=0, rate="", note="", visible=False)
             progress.start()
         return self
 
@@ -69,15 +74,27 @@ class ProgressBars:
             is_visible = len(self._bars) <= MAX_BARS or (state == "running" and status is not None)
             note = f"retrying: {translate_message(retried)}" if retried and state == "running" else ""
             total = 1.0 if share else None
-            self._progress.update(bar, total=total, completed=share or 0, rows=rows, note=note, visible=is_visible)
+            rate = "" if state in TERMINAL else self._format_rate(bar, rows)
+            self._progress.update(
+                bar, total=total, completed=share or 0, rows=rows, rate=rate, note=note, visible=is_visible
+            )
         if len(self._streams) > 1 and self._groups is not None:
             is_planned = any(status.state in ("pending", "running") for status in task.streams)
             is_planned |= task.run.state in TERMINAL
             ended = sum(status.state in TERMINAL for status in task.streams)
             tables, rows = (ended, task.run.records.read) if is_planned else (self._groups.tables, self._groups.rows)
             label = f"{tables:,} of {len(self._streams):,} tables"
-            self._progress.update(self._total_bar, description=label, completed=tables, rows=rows, visible=True)
+            rate = self._format_rate(self._total_bar, rows)
+            self._progress.update(
+                self._total_bar, description=label, completed=tables, rows=rows, rate=rate, visible=True
+            )
         self._progress.refresh()
+
+    def _format_rate(self, bar: int, rows: int) -> str:
+        """Return the mean rate of a bar; "" until its rows have grown."""
+        now = time.monotonic()
+        since, first = self._first_counts.setdefault(bar, (now, rows)) if rows else (now, 0)
+        return f"{(rows - first) / (now - since):,.0f} rows/s" if rows > first and now > since else ""
 
 
 def _create_progress() -> "Progress":
@@ -89,6 +106,7 @@ def _create_progress() -> "Progress":
         progress.BarColumn(bar_width=24),
         progress.TaskProgressColumn(),
         progress.TextColumn("{task.fields[rows]:>11,} rows"),
+        progress.TextColumn("{task.fields[rate]:>16}"),
         progress.TimeRemainingColumn(),
         progress.TextColumn("{task.fields[note]:.70}", markup=False),
         console=Console(stderr=True),
@@ -213,7 +231,7 @@ def print_summary(result: CopyResult) -> None:
             outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{counts},}  {table.destination}"
             lines.append(f"{table.name:<{names}}  {outcome}")
     lines += [f"warning: {text}" for text in result.warnings]
-    lines += [f"warning: {count:,} changed: {reason}" for reason, count in result.changed_values.items()]
+    lines += [f"warning: {text}" for text in result.describe_changed_values()]
     if result.dead_letters:
         verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
         lines.append(f"{_count_rows(result.dead_letters)} {verb}; see {result.dead_letters_file}")

@@ -1,12 +1,16 @@
 """Adapts the task of a copy to a mesh, and lists what the mesh needs to run it."""
 
+import contextlib
+import itertools
 import os
 import shlex
+import tomllib
 from pathlib import Path
 
 from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
-from node.cli.copy.arguments import FILE_PLUGINS, DraftTask
+from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, to_task_name
+from node.cli.copy.receipts import Receipt
 from node.cli.failures import UsageError
 from node.cli.hosts import find_host, list_private_addresses
 from node.cli.local_connections import read_local_connections
@@ -36,10 +40,16 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
     return roots
 
 
-def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> list[str]:
-    """List what the user must do before the task runs on a mesh. Tables with a connection lose its address."""
+def list_mesh_steps(
+    draft: DraftTask, roots: dict[str, Path], file: Path, receipt: Receipt | None, *, is_renamed: bool
+) -> list[str]:
+    """List what the user must do before the task runs on a mesh. Tables with a connection lose its address.
+
+    `receipt`: that of the copy which the task continues. `is_renamed`: the copy has run, but under another name.
+    """
     steps = []
     shortcuts = []
+    draft.table["source"].pop("temporary_slot", None)  # with it, each restart of a node would load all tables again
     for root, folder in roots.items():
         declaration = f'declare [roots.{root}] path = "{folder.as_posix()}" in node.toml'
         steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
@@ -62,17 +72,45 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
             steps.append(f"Store the credential: collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
     for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
-    steps += _list_submit_steps(draft, file)
+    if is_renamed:
+        steps.append(
+            "Another task file here has the name by which the sink knows this copy. So load the sink again under the "
+            f"new name: repeat the command with --set name={draft.table['name']}, and without --save"
+        )
+    elif receipt and not receipt.mesh and "path" in draft.table["sink"] and "://" not in draft.table["sink"]["path"]:
+        steps.append("If the node is on another host, first copy the sink there, including its hidden files")
+    steps += _list_submit_steps(draft, file, receipt)
     return [*(f"  - {step}" for step in dict.fromkeys(steps)), *shortcuts[:1]]
 
 
-def _list_submit_steps(draft: DraftTask, file: Path) -> list[str]:
-    submit = f"Submit it: collect submit {shlex.quote(str(file))}"
-    run = f"collect run {draft.table['name']} --wait"
-    takeover = f"If `collect copy` has filled the sink, keep the task's name, and reload the sink: {run} --full-refresh"
+def _list_submit_steps(draft: DraftTask, file: Path, receipt: Receipt | None) -> list[str]:
+    quoted = shlex.quote(str(file))
+    command = f"collect submit {quoted}"
+    if receipt and receipt.mesh:
+        return [f"The task at {receipt.mesh} continues this copy already. Update it: collect task apply {quoted}"]
+    submit = f"Submit it: {command}"
+    if receipt:
+        effect = "continues where the command ended"
+        if receipt.reloads:
+            effect = "loads all tables again, because the command ran without --keep-slot"
+        submit = f"Stop using the command. Submit the task as this user on this host, and it {effect}: {command}"
     if draft.table.keys() & {"schedule", "after"}:
-        return [submit, f"Start the first run now: {run}", takeover]
-    if (source := draft.table["source"]).get("idle_timeout") == "never":
-        lasting = "Remove temporary_slot from the file, or each restart of a node loads all tables again"
-        return [*[lasting] * bool(source.get("temporary_slot")), submit, takeover]
-    return ['To run it regularly, add a line such as schedule = "every 1h" at the top of the file', submit, takeover]
+        return [submit, f"Start a run now: collect run {draft.table['name']} --wait"]
+    if draft.table["source"].get("idle_timeout") == "never":
+        return [submit]
+    return ['To run it regularly, add a line such as schedule = "every 1h" at the top of the file', submit]
+
+
+def choose_task_name(file: Path, recorded: str | None) -> str:
+    """Choose a name that no other task file in the folder has.
+
+    That is `recorded`, by which the sinks know an earlier call of the copy, or else the name of the file.
+    """
+    taken = set()
+    for other in file.parent.glob("*.toml"):
+        with contextlib.suppress(OSError, ValueError):
+            if other.name != file.name and other.is_file():
+                taken.add(str(tomllib.loads(other.read_text(encoding="utf-8")).get("name")))
+    stem = to_task_name(file.stem)
+    numbered = (f"{stem:.55}-{number}" for number in itertools.count(2))
+    return next(name for name in itertools.chain([recorded, stem], numbered) if name and name not in taken)

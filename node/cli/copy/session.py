@@ -23,7 +23,7 @@ from collect_node.platform.loops import handle_signal, list_stop_signals, run_lo
 from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
-from collect_node.schema.copy import CopyFailure, CopyResult
+from collect_node.schema.copy import CopiedTable, CopyFailure, CopyResult
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import (
@@ -32,12 +32,14 @@ from node.cli.copy.arguments import (
     apply_setting,
     build_task,
     resolve_address,
+    split_by_table,
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
-from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
+from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message, translate_null_remedy
+from node.cli.copy.receipts import note_saved_task, read_receipt
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
-from node.cli.copy.saving import list_mesh_steps, relate_paths
+from node.cli.copy.saving import choose_task_name, list_mesh_steps, relate_paths
 from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.inputs import confirm_losses
@@ -52,6 +54,7 @@ from node.spec.toml import format_task_file
 from node.tuning import freeze_loaded_objects, tune_arrow
 from plugins.caller import CALLER
 from plugins.caller.registry import build_registry
+from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
 
@@ -111,7 +114,7 @@ def run_copies(
     code = OK
     try:
         with keep_only_critical_logs(), _translate_errors(), _create_scratch_folder() as scratch:
-            (_copy_addresses if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
+            (_copy_tables if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
     except CommandError as error:
         message = "\n".join(translate_message(line, has_file=not arguments.sink) for line in str(error).split("\n"))
         code = error.code
@@ -120,6 +123,10 @@ def run_copies(
     if result.error is None and (failed := [table.name for table in result.tables if table.error]):
         result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
     result.warnings = [*dict.fromkeys(translate_message(text, has_file=not arguments.sink) for text in result.warnings)]
+    result.changed_values = {
+        translate_null_remedy(reason) if arguments.sink else reason: count
+        for reason, count in result.changed_values.items()
+    }
     places = [*dict.fromkeys(table.destination for table in result.tables)]
     result.destination = result.destination if len(places) > 1 and result.destination else ", ".join(places)
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
@@ -176,11 +183,39 @@ def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
         raise CopyFailed(str(error).replace("\n", " "), "unconfirmed", error.code) from None
 
 
-def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
-    """Copy from one address to another. Ask for a password if a server refuses the login."""
+def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
+    """Copy from one address to another. Each table in a folder of files is a copy of its own."""
+    connections = _resolve_addresses(arguments)
+    if not (tables := split_by_table(arguments)):
+        _copy_addresses(arguments, connections, options, scratch, result)
+    for name, table in tables.items():
+        connections["source"] = resolve_address("source", table.source)
+        if table.sink != arguments.sink:
+            connections["sink"] = resolve_address("sink", table.sink)
+        known = len(result.tables)
+        try:
+            _copy_addresses(table, connections, options, scratch, result)
+        except CopyFailed as error:
+            if len(tables) == 1 or error.reason in ("credentials", "unconfirmed", "unreachable", "disk-full"):
+                raise
+            if error.reason == NO_PARTS:
+                result.warnings.append(f"{name} was left out, because it has no rows and no columns")
+            else:
+                result.tables.append(CopiedTable(name=name, destination="", error=translate_message(str(error))))
+        for copied in result.tables[known:]:
+            copied.name = name
+
+
+def _copy_addresses(
+    arguments: CopyArguments,
+    connections: dict[str, ConnectionSpec],
+    options: CopyOptions,
+    scratch: Path,
+    result: CopyResult,
+) -> None:
+    """Run one copy. Ask for a password if a server refuses the login, and put it into `connections`."""
     registry = build_registry() if arguments.channel else Registry.from_entry_points()
     piped = None
-    connections = _resolve_addresses(arguments)
     if _is_pipe(arguments.source):
         suffix = "".join(split_suffix(arguments.source))
         guessed = files.spool_input(arguments.source, piped := scratch / f"input{suffix}")
@@ -277,6 +312,8 @@ def _run_jobs(
         if options.streams and not follows:
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
         with lock_job(job), start_workers(job, registry):
+            if not options.full_refresh or options.streams:
+                _refuse_handed_copy(job)
             result.warnings += job.task.hints
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
@@ -294,6 +331,16 @@ def _run_jobs(
 
                 copier = Repeater
             run_loop(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
+
+
+def _refuse_handed_copy(job: CopyJob) -> None:
+    if job.receipt and (receipt := read_receipt(job.receipt)) and receipt.mesh:
+        name = job.task.name
+        raise CopyFailed(
+            f"the task {name} at {receipt.mesh} has taken over this copy; `collect run {name}` runs it. To copy with "
+            "this command again, delete that task, and add --full-refresh, which loads all rows again",
+            "handed-over",
+        )
 
 
 async def run_until_signal(copy: Awaitable[None]) -> None:
@@ -324,10 +371,19 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
         raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
     registry = Registry.from_entry_points()
-    draft = build_task(arguments, _resolve_addresses(arguments), registry)
-    prepare_jobs(draft, registry, Path())
-    roots = relate_paths(draft)
-    steps = list_mesh_steps(draft, roots, file)
+    connections = _resolve_addresses(arguments)
+    draft = build_task(arguments, connections, registry)
+    job = prepare_jobs(draft, registry, Path())[0]
+    earlier = read_receipt(job.receipt) if job.receipt else None
+    is_named = any(setting.startswith("name=") for setting in arguments.settings)
+    recorded = job.task.name if earlier else None
+    name = draft.table["name"] if is_named else choose_task_name(file, recorded)
+    if name != draft.table["name"]:
+        arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
+        draft = build_task(arguments, connections, registry)
+        job = prepare_jobs(draft, registry, Path())[0]
+    receipt = read_receipt(job.receipt) if job.receipt else None
+    steps = list_mesh_steps(draft, relate_paths(draft), file, receipt, is_renamed=bool(earlier and not receipt))
     try:
         text = escape_variables(format_task_file(draft.table))
     except ValueError as error:
@@ -338,4 +394,8 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None
-    print("\n".join([f"Wrote {file}. Nothing was copied. To run it on a mesh:", *steps]), file=sys.stderr)
+    if job.receipt and not draft.table.keys() & {"tenant", "sinks"}:
+        with _translate_errors():
+            note_saved_task(job.receipt, draft.table)
+    heading = f"Wrote the task {job.task.name} to {file}. Nothing was copied. To run it on a mesh:"
+    print("\n".join([heading, *steps]), file=sys.stderr)

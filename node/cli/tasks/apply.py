@@ -89,6 +89,10 @@ def apply_files(
                 confirm_unassignment([task.name], task.lost_sites, yes=yes)
         confirm_losses(losses, yes=yes)
         confirmed = {(task.tenant, task.name) for task in plans if yes or (losses and task.losses)}
+        from node.cli.tasks.handover import hand_over_copies  # other commands need not load the modules of a copy
+
+        new = {(task.tenant, task.name) for task in plans if task.action == "create"}
+        hand_over_copies([task for task in tasks if _identify_task(task[1]) in new], endpoint, yes=yes)
         refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
         code = report_refusals(refused, len(tasks))
     call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))

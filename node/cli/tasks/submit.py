@@ -102,6 +102,11 @@ def submit_tasks(
         listed = sanitize_text(", ".join(names))
         ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
 
+    if not force:
+        from node.cli.tasks.handover import hand_over_copies  # other commands need not load the modules of a copy
+
+        hand_over_copies(specs, endpoint, yes=yes)
+
     async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
         return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)
 

@@ -2,6 +2,7 @@
 
 import errno
 import functools
+import re
 import shlex
 import time
 import uuid
@@ -9,6 +10,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 
@@ -114,6 +116,7 @@ _NO_CHANGES = ChangeContext()
 _SINGLE_SHARD = ShardPlan(key="0")
 _RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin", "placement"}
 _RESERVED_SINK_KEYS = _RESERVED_KEYS | {"key", "mode"}
+_URL_USER = re.compile(r"[\w+]+://([^:/?@]+)@")
 _MAX_BATCH_SECONDS = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
 MAX_TENANT_BATCH_BYTES = 64 << 20
@@ -816,6 +819,8 @@ class JobPlugins:
             if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(plugin_class, options))):
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
+        if user := _URL_USER.match(str(table.get("url"))):  # it is shown anyway; masking it would reveal the password
+            self.secret_values.discard(unquote(user[1]))
         return options, secrets
 
     def _read_secret(self, used: dict[str, _Secret], name: str) -> str:

@@ -152,7 +152,8 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
             f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
             "or one that was deleted. If that task is still in use, choose another destination"
         )
-        return ConflictReason("sink-foreign", reason, "" if superseded else "keep its records and add to them")
+        acceptance = "keep its records and add all rows of the source to them, which doubles rows that have no key"
+        return ConflictReason("sink-foreign", reason, "" if superseded else acceptance)
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
         return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}")
@@ -440,13 +441,14 @@ def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
 def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = plugins.spec
     sentences = [conflict.reason]
+    is_same_remedy = conflict.acceptance == _TAKE_OVER and plugins.replayable and spec.mode == "full" and not spec.sites
     if plugins.replayable:
-        refresh = "collect everything again and replace its records"
+        refresh = _TAKE_OVER if is_same_remedy else "delete its records and collect everything again"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the records of all other ranges"
         sentences.append(f"To {refresh}, run `{plugins.format_run_command('--full-refresh', plugins.stream_name)}`")
         if plugins.job.past and plugins.job.past.accept_sink and generation > plugins.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
-    if conflict.acceptance:
+    if conflict.acceptance and not is_same_remedy:
         sentences.append(f"To {conflict.acceptance}, run `{plugins.format_run_command('--accept-sink')}`")
     return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

@@ -509,7 +509,10 @@ def _build_other_spec_error(submission: Submission, spec: TaskSpec, submitted: T
         ProblemItem(pointer=pointer, message=f"the task has {_format_value(now)}", value=redact_value(wanted))
         for pointer, (now, wanted) in changes.items()
     ]
-    detail = f"task {submission.name} exists with another spec; `collect task apply FILE` changes the task, as does PUT"
+    detail = (
+        f"task {submission.name} exists with another spec. If this is a new task, give it another name; to change the "
+        "existing one, use `collect task apply FILE` or PUT"
+    )
     return build_refusal(409, "other-spec", detail, errors=errors)
 
 

@@ -1,4 +1,4 @@
-"""Exports and imports tasks with their history, for `collect task move` and `collect backup restore`."""
+"""Exports and imports tasks with their history, for a move, a restore, and the handover of a `collect copy`."""
 
 import asyncio
 import base64
@@ -23,12 +23,14 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import TaskStore, require_disks
 from node.services.tasks.submit import TaskSubmits
+from node.spec.check import CheckedSpec
 from node.spec.connections import has_moved, list_connection_keys
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
-from state.commands import AbandonRun, Command, Pause, ReplayLetters, RetryRun, StartRun, Undelete
+from state.commands import AbandonRun, Command, Pause, ReplaceSpec, ReplayLetters, RetryRun, StartRun, Undelete
+from state.envelope import Writer
 from state.snapshot import StoredFact
 from state.storage.archive import compress_facts, decompress_facts
 
@@ -96,9 +98,15 @@ class HistoryTransfer:
         data = base64.b64decode(given.facts)
         history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
         entry = history.group
-        roots = self._host.health.roots
-        if missing := sorted(entry.roots.keys() - roots.keys()):
+        if request.spec is not None:
+            checked = await self._submits.check_replacement(request.spec, None)
+            _replace_definition(history, checked, writer=self._core.writer, start_over=request.start_over)
+            data = compress_facts(list(history.ledger.iter_facts()))
+            roots = self._submits.roots.find_used_roots([checked])
+        elif missing := sorted(entry.roots.keys() - self._host.health.roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
+        else:
+            roots = {name: self._host.health.roots[name][1] for name in entry.roots}
         named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
@@ -106,7 +114,7 @@ class HistoryTransfer:
             await self._check_task_runnable(history)
         call = ImportTask(
             slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
-            origin=self._core.me, roots={name: roots[name][1] for name in entry.roots},
+            origin=self._core.me, roots=roots,
         )  # fmt: skip
         return await self._replicas.write(task.slot, call)
 
@@ -214,16 +222,40 @@ class HistoryTransfer:
         self._add_command(history, [0], command)
 
     def _add_command(self, history: TaskGroupHistory, indices: list[int], command: Command) -> None:
-        _, key, fact = user_facts.build_command_fact(
-            history.ledger, history.id.batch, indices, command,
-            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms(),
-        )  # fmt: skip
-        history.ledger.restore_batch([StoredFact(key, model.encode_fact(fact))])
+        _add_command(history, indices, command, writer=self._core.writer, key=uuid.uuid4().hex)
 
 
-def _name_next_run(task: LiveTask, kind: str, request: merge.RunRequest) -> str:
-    """Name the run that takes the place of the requested one."""
+def _replace_definition(history: TaskGroupHistory, checked: CheckedSpec, *, writer: Writer, start_over: bool) -> None:
+    """Give the task another spec. Its open run would keep the old one, so a retry continues in its place.
+
+    The commands derive from the history, so a repeated import finds that the mesh has them. Raises ValueError.
+    """
+    if (checked.name, checked.tenant) != (history.group.name, history.group.tenant) or history.group.count > 1:
+        raise ValueError("the spec has another name or tenant than the task")
+    task = history.build_task()
+    request = task.find_next_request()
+    commands: list[Command] = [ReplaceSpec(checked.data, generation=int(start_over), rescheduled=True)]
+    if request is not None:
+        commands.append(AbandonRun(request.run))
+    if start_over:
+        commands.append(StartRun(_name_next_run(task, "run", request), refreshes=task.effective.generation + 1))
+    elif request is not None:
+        commands.append(RetryRun(_name_next_run(task, "retry", request), request.run))
+    for command in commands:
+        _add_command(history, [0], command, writer=writer, key=f"handover-{task.desired.revision}")
+
+
+def _add_command(history: TaskGroupHistory, indices: list[int], command: Command, *, writer: Writer, key: str) -> None:
+    _, fact_key, fact = user_facts.build_command_fact(
+        history.ledger, history.id.batch, indices, command, writer=writer, key=key, now_ms=read_wall_ms()
+    )
+    history.ledger.restore_batch([StoredFact(fact_key, model.encode_fact(fact))])
+
+
+def _name_next_run(task: LiveTask, kind: str, request: merge.RunRequest | None) -> str:
+    """Name the run that takes the place of the requested one, or that follows the last."""
+    replaced = request.run if request else ""
     return user_facts.derive_run_id(
-        kind, task.tenant, f"{task.id}|{request.run}",
-        now_ms=read_wall_ms(), revision=task.desired.revision + 1, known={*task.facts.runs, request.run},
+        kind, task.tenant, f"{task.id}|{replaced}",
+        now_ms=read_wall_ms(), revision=task.desired.revision + 1, known={*task.facts.runs, replaced},
     )  # fmt: skip

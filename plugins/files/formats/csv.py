@@ -62,6 +62,7 @@ class CsvSource(FileSource[CsvOptions]):
         "delimiter", "quotechar", "escape", "header", "columns", "types", "infer", "encoding", "null", "quoted_null",
         "trim", "null_padding", "comment", "skip_lines", "skip_below_header", "skip_footer",
     }  # fmt: skip
+    reads_manifests = True
     Reader = CsvReader
     suffixes = (".csv", ".tsv")
     columnar = True

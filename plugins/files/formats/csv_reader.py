@@ -67,6 +67,10 @@ class CsvReader(BlockReader):
     options: CsvOptions
     data_end = 0
     """Where a plain file ends without its footer."""
+    _parsed: tuple[list[list[str]], list[list[str]]]
+    """The rows that begin at the position `_parsed_at`, before and after `_clean_rows`."""
+    _row_numbers: dict[int, int]
+    """The id of each of those rows -> its line among them. It is filled for the first rejected row."""
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         options = self.options
@@ -109,6 +113,7 @@ class CsvReader(BlockReader):
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         before = self._text.get_offset()
+        self._parsed_at = self.position
         rows, error = self._parse_rows(count)
         chunk.size += self._text.get_offset() - before
         chunk.scanned += len(rows) + bool(error)
@@ -342,7 +347,7 @@ class CsvReader(BlockReader):
         if self._is_comment(line):
             chunk.count_ignored_records("a comment")
         elif self._reports_rejects:
-            self._add_rejected_row(_replace_undecoded_bytes(line), error, "malformed", chunk)
+            self._add_rejected_row(_replace_undecoded_bytes(line), error, "malformed", chunk, row=None)
 
     def _clean_rows(self, rows: list[list[str]]) -> list[list[str]]:
         if not self._dialect.is_plain:
@@ -354,7 +359,9 @@ class CsvReader(BlockReader):
     def _convert_rows(self, rows: list[list[str]], chunk: ReadResult) -> None:
         columns = self.columns
         width = len(self.columns)
-        rows = self._clean_rows(rows)
+        self._parsed = rows, self._clean_rows(rows)
+        self._row_numbers = {}
+        rows = self._parsed[1]
         if self._undecoded:
             rows = [row for row in rows if self._check_row_encoding(row, chunk)]
         good: list[list[Any]] = [row for row in rows if len(row) == width]
@@ -372,7 +379,8 @@ class CsvReader(BlockReader):
         if nulls := self._dialect.nulls:
 
             def replace_nulls(row: list[Any]) -> list[Any]:
-                return [None if value in nulls else value for value in row]
+                row[:] = [None if value in nulls else value for value in row]  # `_locate_row` needs the same list
+                return row
 
             good = [row if nulls.isdisjoint(row) else replace_nulls(row) for row in good]
         if self._casts:
@@ -388,15 +396,17 @@ class CsvReader(BlockReader):
         if len(row) == width or not row:
             return row
         if len(row) > width and not csv_dialect.has_surplus_values(row, width):
-            return row[:width]  # a delimiter at the end of each line
+            del row[width:]  # a delimiter at the end of each line
+            return row
         if len(row) < width and self.options.null_padding:
-            return row + [None] * (width - len(row))
+            row += [None] * (width - len(row))
+            return row
         if self._reports_rejects:
             raw: Record = dict(zip(self.columns, row, strict=False))
             if len(row) > width:
                 raw[EXTRA_FIELD] = row[width:]
             self._add_rejected_row(
-                raw, f"{format_count(len(row), 'field')}, but there are {width} columns", "ragged", chunk
+                raw, f"{format_count(len(row), 'field')}, but there are {width} columns", "ragged", chunk, row=row
             )
         return None
 
@@ -405,7 +415,7 @@ class CsvReader(BlockReader):
             return True
         if self._reports_rejects:
             raw = dict(zip(self.columns, map(_replace_undecoded_bytes, row), strict=False))
-            self._add_rejected_row(raw, self._explain_undecodable(row), "encoding", chunk)
+            self._add_rejected_row(raw, self._explain_undecodable(row), "encoding", chunk, row=row)
         return False
 
     def _explain_undecodable(self, row: list[str]) -> str:
@@ -426,15 +436,28 @@ class CsvReader(BlockReader):
             if isinstance(value, ValueError)
         }
         for number, reason in failed.items():
-            self._add_rejected_row(dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk)
+            self._add_rejected_row(
+                dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk, row=rows[number]
+            )
         for index, values, _ in results:
             for row, value in zip(rows, values, strict=True):
                 row[index] = value
         return [row for number, row in enumerate(rows) if number not in failed] if failed else rows
 
-    def _add_rejected_row(self, raw: Any, reason: str, code: str, chunk: ReadResult) -> None:
-        unit = "byte" if self._input_file.is_plain else "record"
-        chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}", code))
+    def _add_rejected_row(self, raw: Any, reason: str, code: str, chunk: ReadResult, *, row: list[Any] | None) -> None:
+        chunk.rejected.append(Rejected(raw, f"{self._name}, {self._locate_row(row)}: {reason}", code))
+
+    def _locate_row(self, row: list[Any] | None) -> str:
+        """Name the place of a row that was just parsed. None: the line after those rows."""
+        is_plain = self._input_file.is_plain
+        if not self._row_numbers:
+            raw_rows, rows = self._parsed
+            heights = (1 + is_plain * sum(value.count("\n") for value in raw if value) for raw in raw_rows)
+            self._row_numbers = dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
+        number = self._row_numbers[id(row)]
+        if not is_plain:
+            return f"record {self._parsed_at + number}"
+        return self._name_line(self._parsed_at, number, self.line_end)
 
 
 def number_repeated_names(names: Sequence[str]) -> list[str]:

@@ -96,6 +96,7 @@ class JsonlSource(LineSource[JsonlOptions]):
     """Records of JSON Lines files, plain or compressed."""
 
     defining_options = LineSource.defining_options | {"types", "encoding"}
+    reads_manifests = True
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
     log_modes = frozenset({"incremental", "range"})

@@ -44,6 +44,10 @@ class LineReader(SegmentReader):
     options: Any
     _block = b""
     _at = 0
+    _parsed_at = 0
+    _parsed_text = b""
+    _line_numbers: dict[bytes, list[int]] | None = None
+    """The numbers that each line has in `_parsed_text`, the last one first. Those that were reported are removed."""
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         input_file = segment.input_file
@@ -64,7 +68,10 @@ class LineReader(SegmentReader):
                 raise build_file_changed_error(self._name, "has fewer lines than before")
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
+        self._parsed_at = self.position
         text, lines = self._take_lines(count)
+        self._parsed_text = text
+        self._line_numbers = None
         if lines:
             chunk.size += len(text)
             chunk.scanned += lines
@@ -76,9 +83,20 @@ class LineReader(SegmentReader):
 
     def reject_line(self, line: bytes, reason: str, chunk: ReadResult) -> None:
         if self._reports_rejects:
-            unit = "byte" if self._input_file.is_plain else "line"
             raw = line.decode(self.encoding, "replace").strip()[:MAX_RAW_CHARS]
-            chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}"))
+            chunk.rejected.append(Rejected(raw, f"{self._name}, {self._locate_line(line)}: {reason}"))
+
+    def _locate_line(self, line: bytes) -> str:
+        if self._line_numbers is None:
+            self._line_numbers = {}
+            for number, text in reversed([*enumerate(self._parsed_text.split(self.line_end), 1)]):
+                self._line_numbers.setdefault(text.removeprefix(BOM).strip(), []).append(number)
+        numbers = self._line_numbers.get(line.removeprefix(BOM).strip())
+        number = numbers.pop() if numbers else 1
+        place = f"line {self._parsed_at + number}"
+        if self._input_file.is_plain:
+            place = self._name_line(self._parsed_at, number, self.line_end)
+        return place if numbers is not None else f"{place} or a later one"
 
     def _sample_field(self, field: str) -> list[Any]:
         lines = self._head.removeprefix(BOM).split(self.line_end)[:SAMPLE_RECORDS]

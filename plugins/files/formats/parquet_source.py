@@ -275,6 +275,7 @@ class ParquetSource(FileSource[ParquetOptions]):
     """Rows of Parquet files."""
 
     declares_fields = True
+    reads_manifests = True
     Reader = ParquetReader
     suffixes = (".parquet",)
     default_batch_records = BATCH_ROWS

@@ -77,11 +77,11 @@ def _identify_read_part(input_file: InputFile, end: int | None) -> str:
 
 def _find_seen_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) -> str:
     """Return the id of the entry that matches the file, or "" if there is none."""
-    for name, renamed in _list_earlier_names(input_file.name):
+    for name, renamed in _list_earlier_names(input_file.label):
         entry = seen_files.get(hash_text(name))
         if not entry or (renamed and entry[2] != input_file.file.inode):
             continue
-        is_untouched = input_file.file.is_remote and name == input_file.name and entry[2] == input_file.file.inode
+        is_untouched = input_file.file.is_remote and name == input_file.label and entry[2] == input_file.file.inode
         if is_untouched or entry[1] == _identify_read_part(input_file, entry[0]):
             return hash_text(name)
     return ""

@@ -54,6 +54,7 @@ from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage,
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
+from plugins.files.reading.published import PublishedParts, is_manifest_path
 from plugins.files.reading.seen_files import find_unread_segments
 from plugins.files.reading.shards import (
     Segment,
@@ -80,6 +81,7 @@ from plugins.files.stores.inputs import (
     has_partial_line,
     inspect_file,
     list_inputs,
+    translate_read_errors,
 )
 from plugins.files.stores.sftp import Sftp
 from plugins.files.stores.uploads import CompleteFiles, UploadRules, detect_writer
@@ -107,6 +109,8 @@ too much at each end.
 """
 MAX_SPANS_PER_FILE = 8
 """The most pieces of one file that a slice reads. A file may hold several series in a row that cover the same times."""
+MAX_COUNTED_BYTES = 64 << 20
+"""Bytes that are read again at most, to find the line number of a rejected record."""
 PARSE_ROWS = 200
 """Rows that are parsed before they become records. 2,000 overflow a core's cache and are a fifth slower."""
 BATCH_RECORDS = 500
@@ -255,6 +259,8 @@ class SegmentReader:
     _end: int | None
     """Where the segment ends, if positions count records."""
     _mean_record_bytes = 200.0
+    _counted_lines = (0, 0)
+    """A byte offset, and the number of lines before it."""
 
     def __init__(self, segment: Segment, options: FileOptions, make_filter: FilterFactory | None = None) -> None:
         """Open the segment. Raises CollectError. `make_filter`: decides which records to keep; None: all."""
@@ -300,6 +306,20 @@ class SegmentReader:
                 1.0, (self._mean_record_bytes + (chunk.size - size_before) / (chunk.scanned - scanned)) / 2
             )
         return chunk
+
+    def _name_line(self, offset: int, number: int, line_end: bytes) -> str:
+        """Name the line that has this number, counted from a byte offset of a plain file."""
+        counted, lines = self._counted_lines if self._counted_lines[0] <= offset else (0, 0)
+        if offset - counted > MAX_COUNTED_BYTES:
+            return f"line {number} after byte {offset}"
+        if offset > counted:
+            with translate_read_errors(self._name), self._input_file.file.open() as file:
+                file.seek(counted)
+                while counted < offset and (block := file.read(min(offset - counted, 1 << 20))):
+                    counted += len(block)
+                    lines += block.count(line_end)
+            self._counted_lines = counted, lines
+        return f"line {lines + number}"
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         """Open the file with `_exit_stack`, set `selection`, and go to the start of the segment."""
@@ -425,6 +445,8 @@ class FileSource(Source[FileOptionsT]):
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
     has_types = False
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
+    reads_manifests = False
+    """Whether a sink writes this format, so that a path to its `_manifest.json` stands for the published files."""
     reads_in_thread = False
     """Whether even a local file may block a reader for long."""
     log_modes: frozenset[str] = frozenset()
@@ -445,6 +467,8 @@ class FileSource(Source[FileOptionsT]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
+        if is_manifest_path(self.options.path) and self.reads_manifests:
+            self._location = PublishedParts(self._location, context.warn)
         self._input_options = InputOptions(
             compression=self.options.compression,
             member=self.options.member,
@@ -669,7 +693,7 @@ class FileSource(Source[FileOptionsT]):
         follows: Any = "none" if mode == "full" else "closed"
         rules = UploadRules(
             path=self.options.path,
-            min_age=self.options.min_age,
+            min_age=0 if isinstance(self._location, PublishedParts) else self.options.min_age,
             has_lines=not self.counts_records,
             need=needs.get(mode, "all"),
             follows="all" if (mode or "incremental") in self.log_modes else follows,

@@ -185,7 +185,10 @@ class LocalFiles(FileLocation):
     def _suggest_path(self) -> str:
         folder, _, name = self._pattern.rpartition("/")
         with contextlib.suppress(OSError):
-            return suggest_similar_name(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
+            names = [entry.name for entry in self._tree.open_folder(folder).list_entries()]
+            if name in names:
+                return "; for a folder, name its files with a wildcard, or the _manifest.json that a sink has put there"
+            return suggest_similar_name(name, names)
         return "; check the path and the root"
 
 
@@ -216,8 +219,8 @@ class InputFile(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """Identify the file by its name."""
-        return hash_text(self.name)
+        """Identify the file by its label, which stays the same if the folder is reached through another root."""
+        return hash_text(self.label)
 
     @property
     def content_id(self) -> str:

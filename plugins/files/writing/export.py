@@ -95,7 +95,7 @@ def _load_parts(store: FileStore, folder: str) -> _PartList:
 
 
 def _parse_manifest(store: FileStore, manifest: bytes) -> _PartList:
-    pages = list(walk_manifest(store, manifest))
+    pages = list(walk_manifest(store.open_file, manifest))
     files = [part["file"] for parts in reversed(pages) for part in parts if part.get("file")]
     hashes = [""]
     for name in files:

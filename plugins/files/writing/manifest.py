@@ -9,8 +9,8 @@ the older files.
 import json
 import secrets
 import zlib
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import IO, Any
 
 import msgspec
 
@@ -121,7 +121,7 @@ def _summarize_page(name: str, page: Page) -> Archive:
     )
 
 
-def walk_manifest(store: FileStore, manifest: bytes) -> Iterator[list[dict[str, Any]]]:
+def walk_manifest(open_page: Callable[[str], IO[bytes]], manifest: bytes) -> Iterator[list[dict[str, Any]]]:
     """Yield the `parts` of a manifest, and then those of its pages, newest first.
 
     Raises FileNotFoundError if a page is missing, and ValueError if one is damaged.
@@ -134,5 +134,5 @@ def walk_manifest(store: FileStore, manifest: bytes) -> Iterator[list[dict[str, 
         if name in seen:
             raise ValueError(f"{name} lists itself")
         seen.add(name)
-        with store.open_file(name) as page:
+        with open_page(name) as page:
             manifest = page.read()

@@ -160,7 +160,7 @@ class RunPublisher:
         manifest = store.read_file(MANIFEST_FILE) or b""
         with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError):  # it may be damaged
             generation = json.loads(manifest)["generation"]
-            for parts in walk_manifest(store, manifest) if log.archive is None else ():
+            for parts in walk_manifest(store.open_file, manifest) if log.archive is None else ():
                 log.obsolete_files += [
                     part.get("file") or part["manifest"]
                     for part in parts

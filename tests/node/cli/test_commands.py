@@ -357,7 +357,7 @@ def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Ca
 @pytest.mark.usefixtures("mesh", "ended")
 def test_equal_errors_are_printed_once(capsys: Capture) -> None:
     output = run_cli(capsys, "task", "errors", "dead")[0]
-    assert output.startswith("3 records set aside by source jsonl, for example: dead.jsonl, up to byte ")
+    assert output.startswith("3 records set aside by source jsonl, for example: dead.jsonl, line ")
     assert len(output.splitlines()) == 1
     assert run_cli(capsys, "task", "errors", "good")[0] == "no errors\n"
     assert run_cli(capsys, "task", "errors", "dead", "-o", "csv")[0].startswith("run,shard,step")

@@ -151,7 +151,7 @@ async def test_what_cannot_be_read_is_set_aside_with_its_place(tmp_path: Path) -
         ("ragged", {"a": "4", "b": "5", "_extra": ["6"]}),
     ]
     assert "1 field, but there are 2 columns" in rejected[1].reason
-    assert "x.csv, up to byte" in rejected[1].reason
+    assert "x.csv, line " in rejected[1].reason
 
 
 async def test_a_field_without_end_is_one_dead_letter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,3 +350,10 @@ async def test_a_slice_reads_where_its_rows_are(tmp_path: Path) -> None:
         (row["place"][0], row["n"]) async for batch in source.collect(context) for row in batch.records
     ]
     assert collected_records == [(place, number) for place in "abcd" for number in ("500", "501")]
+
+
+async def test_a_rejected_record_is_named_by_its_line(tmp_path: Path) -> None:
+    lines = [b"id,note", *[b"1,NA"] * 5000, b"", b'2,"two', b'lines"', b"3", b"x,NA", b'4,"a"b', b"5,ok"]
+    _, rejected = await read_csv(tmp_path, b"\n".join([*lines, b""]), types={"id": "int64"}, null=["NA"])
+    numbers = sorted(int(item.reason.partition(", line ")[2].partition(":")[0]) for item in rejected)
+    assert [lines[number - 1] for number in numbers] == [b"3", b"x,NA", b'4,"a"b']

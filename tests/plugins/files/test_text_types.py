@@ -25,6 +25,8 @@ from plugins.mongodb.types import DocumentEncoder
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 from tests.plugins.sample_data import DATA, make_request, needs_data
 
+NA_WARNING = 'the text NA was stored as null; if it marks a missing value, set null = ["NA"] in the source'
+
 
 async def copy_csv(folder: Path, text: str, sink_types: dict[str, str] | None = None, **options: Any) -> Copy:
     (folder / "x.csv").write_text(text)
@@ -85,7 +87,7 @@ async def test_markers_become_null_except_in_text_columns(tmp_path: Path, repeat
     copy = await copy_csv(tmp_path, "n,price,land\n" + "1,1.50,DE\nNA,NA,NA\n,,\n" * repeats, {"price": "text"})
     expected = [[1, "1.50", "DE"], [None, "NA", "NA"], [None, "", ""]]
     assert [list(row.values()) for row in copy.rows] == expected * repeats
-    assert copy.changed == {"n: the text NA was stored as null": repeats}
+    assert copy.changed == {f"columns that are not text: {NA_WARNING}": repeats}
 
 
 async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
@@ -94,7 +96,7 @@ async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
     encoder = DocumentEncoder(batch.schema, batch.records, {})
     documents = [bson.decode(encoder.encode_record(record)) for record in batch.records]
     assert documents == [{"n": 1, "land": "DE"}, {"n": None, "land": "NA"}, {"n": None, "land": ""}]
-    assert encoder.changed == {("n", "the text NA was stored as null"): 1}
+    assert encoder.changed == {("columns that are not text", NA_WARNING): 1}
 
 
 @pytest.mark.parametrize("code", ["01067", "+4930", "12E3"])

@@ -113,7 +113,7 @@ def test_the_table_of_a_file_may_name_a_schema(
     sink = tomllib.loads(Path("t.toml").read_text())["sink"]
     assert (sink["schema"], sink["table"]) == ("staging", "sales")
     advice = capsys.readouterr().err
-    assert "collect run a --wait" in advice
+    assert "collect run t --wait" in advice
     assert "collect connections add NAME URL" in advice
     assert "To run it regularly" not in advice
 

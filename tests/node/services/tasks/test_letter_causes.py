@@ -17,7 +17,7 @@ RECORD = {"id": 7, "customer_id": 3, "total": "ten", "email": "a@example.com", "
         ('violates unique constraint "uq1" DETAIL: Key (email)=(a@example.com) already exists', "email"),
         ("Column 'email' cannot be null", "email"),
         ("total: 'ten' is not an int64", "total"),
-        ("orders.csv, up to line 9: total: 'ten' is not an int64", "total"),
+        ("orders.csv, line 9: total: 'ten' is not an int64", "total"),
         ('invalid input syntax for type integer: "ten"', "total"),
         ("the server answered 400", None),
     ],

@@ -1,0 +1,98 @@
+"""Gives a mesh the history of a `collect copy`, when the file that `--save` has written for it is submitted.
+
+The task then continues from the cursor or the log position of the command. See `node.cli.copy.receipts`.
+"""
+
+import contextlib
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node import AsyncClient, ProblemError
+from collect_node.schema.backup import ImportRequest
+from node.cli.copy.files import hand_over_file, hold_lock
+from node.cli.copy.receipts import Receipt, extract_definition, list_saved_tasks, read_receipt, write_receipt
+from node.cli.failures import CommandError, UsageError, build_refusal_error, sanitize_text
+from node.cli.inputs import confirm_losses
+from node.cli.session import Endpoint, call_mesh, find_target
+from node.cli.spec_files import Specs
+
+_AFRESH = "to submit it as a task that starts from the beginning, use `collect submit --force`"
+
+
+def hand_over_copies(specs: Specs, endpoint: Endpoint, *, yes: bool) -> None:
+    """Create those tasks that continue a copy of this user. The others are left to the caller. Raises CommandError."""
+    for label, spec in specs:
+        saved = list_saved_tasks(spec["name"]) if isinstance(spec.get("name"), str) else {}
+        definition = extract_definition(spec) if saved else {}
+        same = [path for path in saved if saved[path] == definition]
+        for path in same or [path for path in saved if saved[path]["sink"] == definition["sink"]]:
+            if (receipt := read_receipt(path)) is None or (receipt.mesh and receipt.history is None):
+                continue
+            if same:
+                _hand_over_copy(label, spec, path, endpoint, yes=yes)
+            elif not receipt.mesh and _plan_submit(label, spec, endpoint) == "create":
+                changed = ", ".join(key for key in definition if definition[key] != saved[path].get(key))
+                raise UsageError(
+                    f"{label}: the task cannot continue the `collect copy` that has filled its sink, because the file "
+                    f"was changed after --save ({changed}). Submit it as it was saved, and then change it with "
+                    f"`collect task apply`; {_AFRESH}"
+                )
+
+
+def _plan_submit(label: str, spec: dict[str, Any], endpoint: Endpoint) -> str:
+    """Return `SubmitPlan.does`. Raises CommandError if the mesh refuses the task."""
+
+    async def plan_task(client: AsyncClient) -> str:
+        try:
+            return (await client.plan_task(spec))[0].does
+        except ProblemError as error:
+            raise build_refusal_error(label, error.problem) from None
+
+    return call_mesh(endpoint, plan_task)
+
+
+def _hand_over_copy(label: str, spec: dict[str, Any], path: Path, endpoint: Endpoint, *, yes: bool) -> None:
+    does = _plan_submit(label, spec, endpoint)
+    mesh = find_target(endpoint).urls[0]
+    known = read_receipt(path)
+    if known is None or (known.mesh != mesh if known.mesh else does in ("run", "nothing")):
+        return  # another mesh has got the copy, or this one has its own task from this file
+    busy = f"{label}: the `collect copy` that this task continues is still running"
+    with hold_lock(Path(known.folder).name, busy):
+        receipt = read_receipt(path) or known
+        if receipt.history is None:
+            raise CommandError(
+                f"{label}: the last call of the `collect copy` that this task continues did not finish. Repeat that "
+                f"command, and then this one; {_AFRESH}"
+            )
+        request = ImportRequest([receipt.history], check=True, resume=True, spec=spec, start_over=receipt.reloads)
+        _import_history(label, replace(request, plan=True), endpoint)
+        confirm_losses(receipt.losses, yes=yes)
+        try:
+            write_receipt(path, replace(receipt, mesh=mesh))
+            for work, target in receipt.single_files:
+                hand_over_file(Path(work), Path(target), origin=receipt.origin, task=receipt.history.task)
+            _import_history(label, request, endpoint)
+            write_receipt(path, Receipt(folder=receipt.folder, mesh=mesh))
+        except (OSError, CommandError) as error:
+            raise CommandError(f"{error}\n  the handover is not complete; repeat the command") from None
+        shutil.rmtree(Path(receipt.folder, "node"), ignore_errors=True)
+        with contextlib.suppress(OSError):
+            Path(receipt.folder).rmdir()
+    outcome = "loads all tables again" if receipt.reloads else "continues where the command ended"
+    print(f"{spec['name']}: took over from `collect copy`, and {outcome}", file=sys.stderr)
+
+
+def _import_history(label: str, request: ImportRequest, endpoint: Endpoint) -> None:
+    (answer,) = call_mesh(endpoint, lambda client: client.import_tasks(request))
+    if answer.result == "refused":
+        raise CommandError(sanitize_text(f"{label}: the task cannot continue its `collect copy`: {answer.reason}"))
+    if answer.result == "differs":
+        raise CommandError(
+            f"{label}: the mesh has or had another task of this name, and the sink knows the copy by it. Repeat the "
+            "`collect copy` with --set name=NEW, which loads all rows again, and then also with --save"
+        )

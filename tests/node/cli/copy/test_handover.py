@@ -1,0 +1,142 @@
+"""A copy is saved and submitted by the steps that `--save` prints, and the task continues it."""
+
+import contextlib
+import re
+import shlex
+import sqlite3
+import subprocess
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+
+from tests.node.cli.copy.conftest import COMMAND, read_result, run_copy
+from tests.node.cli.copy.test_follow import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.running import RunningNode, wait_until_ready
+from tests.plugins.lakes.formats import FORMATS
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    root = tmp_path_factory.mktemp("handover")
+    with contextlib.closing(RunningNode(root, settings={"network.allow": "127.0.0.1/32"})) as node:
+        node.run(wait_until_ready(node.app))
+        yield node
+
+
+@pytest.fixture(autouse=True)
+def _enter_root(_home: None, shared_node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(shared_node.root)
+    monkeypatch.setenv("COLLECT_URL", shared_node.url)
+    monkeypatch.setenv("COLLECT_TOKEN", (shared_node.app.config.node.data_dir / "api.token").read_text().strip())
+
+
+def collect(*arguments: str, code: int = 0) -> str:
+    done = subprocess.run([COMMAND[0], *arguments], capture_output=True, text=True, check=False, timeout=200)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def follow_steps(*arguments: str) -> str:
+    """Save the copy, and run the commands that end the printed steps."""
+    commands = re.findall(r"^  - .*: collect (.*)$", collect("copy", *arguments), re.MULTILINE)
+    return "".join(collect(*shlex.split(command)) for command in commands)
+
+
+def change_shop(file: str, script: str) -> None:
+    with contextlib.closing(sqlite3.connect(file)) as db:
+        db.executescript(script)
+
+
+def read_rows(sink: str, table: str) -> list[tuple[Any, ...]]:
+    kind, _, folder = sink.rpartition(":")
+    if sink.endswith(".db"):
+        with contextlib.closing(sqlite3.connect(sink)) as db:
+            return sorted(db.execute(f"SELECT id, version FROM {table}"))
+    rows = FORMATS[kind].read(Path.cwd(), folder + table) if kind else pq.read_table(folder + table)
+    return sorted(zip(rows["id"].to_pylist(), rows["version"].to_pylist(), strict=True))
+
+
+@pytest.mark.parametrize(("name", "sink"), [("a", "a/"), ("b", "b-copy.db"), ("c", "delta:c/"), ("d", "iceberg:d/")])
+def test_a_task_continues_from_the_cursors_of_all_tables(name: str, sink: str) -> None:
+    shop = f"{name}.db"
+    for table in ("orders", "tags"):
+        change_shop(shop, f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, version INTEGER)")
+        change_shop(shop, f"INSERT INTO {table} VALUES (1, 1), (2, 2)")
+    copy = (shop, sink, "--incremental", "version")
+    read_result(*copy)
+    change_shop(
+        shop, "DELETE FROM orders WHERE id = 1; INSERT INTO orders VALUES (3, 3); INSERT INTO tags VALUES (4, 4)"
+    )
+    assert "took over" in follow_steps(*copy, "--set", "schedule=every 24h", "--save", f"{name}-task.toml")
+    expected = {"orders": [(1, 1), (2, 2), (3, 3)], "tags": [(1, 1), (2, 2), (4, 4)]}
+    assert {table: read_rows(sink, table) for table in expected} == expected
+    refused = run_copy(*copy, "--yes")
+    assert (refused.returncode, f"`collect run {name}`" in refused.stderr) == (1, True)
+    if name == "a":
+        assert run_copy(*copy, "--full-refresh").returncode == 2  # it asks before it takes the sink back
+        assert run_copy(*copy, "--set", "source.timeout=77").returncode == 1
+
+
+def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
+    Path("logs").mkdir()
+    Path("logs/1.csv").write_text("id\n1\n2\n")
+    copy = ("logs/*.csv", "all.csv", "--set", "mode=incremental")
+    read_result(*copy)
+    Path("logs/2.csv").write_text("id\n0\n")
+    collect("copy", *copy, "--save", "logs.toml")
+    saved = Path("logs.toml").read_text()
+    Path("logs.toml").write_text(saved.replace("logs/*", "logs/2"))
+    assert "changed after --save (source)" in collect("submit", "logs.toml", code=2)
+    Path("logs.toml").write_text(f'schedule = "every 24h"\n{saved}')
+    collect("task", "apply", "logs.toml")
+    collect("run", "logs", "--wait")
+    assert pyarrow.csv.read_csv("all.csv")["id"].to_pylist() == [1, 2, 0]
+
+
+@pytest.mark.parametrize(("name", "sink"), [("full", "full-copy.db"), ("single", "single.parquet")])
+def test_a_task_replaces_a_full_copy_without_a_refresh(name: str, sink: str) -> None:
+    for rows in ("1,1\n", "2,2\n"):
+        Path(f"{name}.csv").write_text(f"id,version\n{rows}")
+        read_result(f"{name}.csv", sink)
+    Path(f"{name}.csv").write_text("id,version\n3,3\n")
+    follow_steps(f"{name}.csv", sink, "--set", "schedule=every 24h", "--save", f"{name}.toml")
+    assert read_rows(sink, name * sink.endswith(".db")) == [(3, 3)]
+
+
+def test_two_copies_of_one_source_get_two_names() -> None:
+    Path("twin.csv").write_text("id\n1\n")
+    read_result("twin.csv", "first/")
+    for file, sink in (("first.toml", "first/"), ("twin.toml", "second/"), ("third.toml", "third/")):
+        collect("copy", "twin.csv", sink, "--save", file)
+    names = [tomllib.loads(Path(f"{stem}.toml").read_text())["name"] for stem in ("first", "twin", "third")]
+    assert names == ["twin", "twin-2", "third"]
+
+
+@pytest.mark.parametrize("keeps_slot", [True, False])
+def test_a_task_continues_from_the_log_position(postgresql_logical: str, *, keeps_slot: bool) -> None:
+    shop = create_database(postgresql_logical, SHOP)
+    mirror = create_database(postgresql_logical, "SELECT 1")
+    options = ["--keep-slot"] * keeps_slot
+    with follow_source(shop, mirror, *options):
+        slots = run_psql(shop, LEFT)
+    run_psql(mirror, "UPDATE tags SET id = -1")  # a reload would undo this
+    run_psql(shop, CHANGES)
+    file = f"mirror-{keeps_slot}.toml"
+    assert "temporary_slot" not in follow_steps(shop, mirror, "--follow", *options, "--save", file)
+    task = tomllib.loads(Path(file).read_text())
+    try:
+        assert "temporary_slot" not in task["source"]
+        wait_for(lambda: run_psql(mirror, "SELECT id FROM tags ORDER BY 1") == ["-1" if keeps_slot else "1", "2"])
+        wait_for(lambda: is_equal(shop, mirror))
+        assert run_psql(shop, LEFT) == slots
+        assert "has taken over" in run_copy(shop, mirror, "--follow", *options).stderr
+    finally:
+        collect("task", "delete", task["name"], "--yes")
