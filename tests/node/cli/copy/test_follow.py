@@ -319,7 +319,7 @@ def test_what_cannot_be_followed_is_refused(arguments: str, message: str) -> Non
 def test_a_mirror_is_saved_as_a_task() -> None:
     collect_node.copy("postgresql://me@localhost/shop", "m.db", follow=True, keep_slot=True, save="shop.toml")
     task = tomllib.loads(Path("shop.toml").read_text())
-    assert (task["source"]["idle_timeout"], task["source"]["temporary_slot"]) == ("never", False)
+    assert (task["source"]["idle_timeout"], "temporary_slot" in task["source"]) == ("never", False)
     assert (task["mode"], task["sink"].get("on_delete")) == ("incremental", None)
 
 
