@@ -6,6 +6,8 @@ from typing import NamedTuple
 from collect_node.plugin import Record, RecordError, RecordsRefused
 from collect_node.plugin.exact_json import to_json
 
+MESSAGE_OVERHEAD = 128
+"""Bytes that the protocol adds to a message which is alone in its batch."""
 Headers = list[tuple[str, bytes]]
 _ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
@@ -28,8 +30,9 @@ class Messages(NamedTuple):
     to_all_partitions: bool = False
 
     def list_sizes(self) -> list[int]:
-        """Return the bytes of each message: its key, its value and its headers."""
-        sizes = [len(key or b"") + len(value or b"") for key, value in zip(self.keys, self.values, strict=True)]
+        """Return the bytes of each message: its key, its value, its headers and the overhead."""
+        pairs = zip(self.keys, self.values, strict=True)
+        sizes = [len(key or b"") + len(value or b"") + MESSAGE_OVERHEAD for key, value in pairs]
         for index, headers in self.headers.items():
             sizes[index] += sum(len(name) + len(value) for name, value in headers)
         return sizes

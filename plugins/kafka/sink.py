@@ -1,14 +1,18 @@
 """Writes records to Kafka topics, exactly once for consumers of committed records.
 
 `write` only encodes and checks. `commit` sends the messages and the position in one transaction, so a slow source never
-holds a transaction open. A change stream is one shard, including its loads, so the messages of a key stay in order.
+holds a transaction open. Only a large window of changes begins its transaction earlier, to bound the memory.
+
+A change stream is one shard, including its loads, so the messages of a key stay in order.
 """
 
+import contextlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
@@ -31,7 +35,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.runs import build_superseded_error, rank_run
+from collect_node.plugin.runs import build_superseded_error
 from plugins.json_batches import to_json_batch
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_encoder import TRUNCATION_KEY, DebeziumEncoder
@@ -44,8 +48,8 @@ from plugins.option_kinds import LOGIN
 
 MAX_TRANSACTION_BYTES = 16 << 20
 """A commit is due when its messages have this size."""
-MESSAGE_OVERHEAD = 128
-"""Bytes that the protocol adds to a message which is alone in its batch."""
+MAX_ENCODED_CHANGES = 1000
+"""Changes that are encoded at once. Each message may repeat a schema that is far larger than its row."""
 KEPT_RUNS = 10
 """The published runs whose positions stay in the state topic."""
 _ILLEGAL_CHARACTER = re.compile(r"[^A-Za-z0-9._-]")
@@ -109,8 +113,10 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         self._streams: dict[str, str] = {}
         """A topic -> the first stream that was written to it."""
         self._pending: list[Messages] = []
-        self._pending_records = 0
         self._pending_bytes = 0
+        self._uncommitted_records = 0
+        self._uncommitted_bytes = 0
+        self._written_topics: set[str] = set()
 
     @staticmethod
     def is_case_sensitive(options: KafkaSinkOptions) -> bool:  # noqa: ARG004 -- the contract's
@@ -124,15 +130,23 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         await state.create()
         self._writer = TransactionalWriter(self._kafka, state, context.run, context.shard, keeps_order=context.changes)
         stored = await self._writer.read_position()
+        if stored.position is None and not (context.replaces or context.shard in ("plan", "letters")):
+            self._warn_of_repeats(state)
         return Checkpoint(stored.position, stored.records, stored.max_cursor)
 
     async def write(self, batch: Batch) -> None:
         if not (batch.records or batch.schema.fields):
             return
-        messages, size = await self._prepare_messages(batch)
-        self._pending.append(messages)
-        self._pending_records += len(batch.records)
-        self._pending_bytes += size
+        for part in _split_changes(batch):
+            messages, size = await self._prepare_messages(part)
+            if messages.values:
+                self._pending.append(messages)
+                self._written_topics.add(messages.topic)
+            self._pending_bytes += size
+            self._uncommitted_bytes += size
+            if batch.change and self._pending_bytes >= MAX_TRANSACTION_BYTES:  # its checkpoint may be far away
+                await self._send_pending(self._get_writer().stored.position)
+        self._uncommitted_records += len(batch.records)
 
     async def check_batch(self, batch: Batch) -> None:
         if batch.records:
@@ -140,30 +154,22 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
 
     @property
     def needs_commit(self) -> bool:
-        return self._pending_bytes >= MAX_TRANSACTION_BYTES
+        return self._uncommitted_bytes >= MAX_TRANSACTION_BYTES
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        writer = self._writer
-        assert writer is not None
-        pending = [messages for messages in self._pending if messages.values]
-        records = self._pending_records
-        self._pending = []
-        self._pending_records = 0
-        self._pending_bytes = 0
-        await writer.acquire_shard(expected, lambda: self._require_current_run(has_begun=expected is not None))
+        writer = self._get_writer()
+        await self._send_pending(expected)
         stored = StoredPosition(
             position=to.position,
-            records=writer.stored.records + records,
+            records=writer.stored.records + self._uncommitted_records,
             max_cursor=to.max_cursor,
             generation=self._shard.generation,
-            topics=tuple(sorted({*writer.stored.topics, *(messages.topic for messages in pending)})),
+            topics=tuple(sorted({*writer.stored.topics, *self._written_topics})),
         )
-        try:
-            await writer.commit(pending, stored)
-        except MessagesRefused as refused:
-            has_own_topic = self._shard.changes and not self._shares_topic
-            with blame_table(self._streams.get(refused.topic, "") if has_own_topic else ""):
-                raise
+        with self._blame_refusing_table():
+            await writer.commit(stored)
+        self._uncommitted_records = 0
+        self._uncommitted_bytes = 0
 
     async def shutdown(self) -> None:
         self._pending = []
@@ -174,6 +180,28 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             await self._kafka.close()
             if self._state is not None:
                 self._state.close()
+
+    def _get_writer(self) -> TransactionalWriter:
+        assert self._writer is not None
+        return self._writer
+
+    async def _send_pending(self, expected: Position) -> None:
+        writer = self._get_writer()
+        pending = self._pending
+        self._pending = []
+        self._pending_bytes = 0
+        await writer.acquire_shard(expected, lambda: self._require_current_run(has_begun=expected is not None))
+        if pending:
+            with self._blame_refusing_table():
+                await writer.send(pending, {topic: rules.max_bytes for topic, rules in self._rules.items()})
+
+    @contextlib.contextmanager
+    def _blame_refusing_table(self) -> Iterator[None]:
+        try:
+            yield
+        except MessagesRefused as refused:
+            with blame_table(self._streams.get(refused.topic, "") if self._shard.changes else ""):
+                raise
 
     @property
     def _shares_topic(self) -> bool:
@@ -190,7 +218,9 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         self._require_plain_format(batch)
         key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
         records = to_json_batch(_drop_event_details(batch), self.context.count_changed_values).records
-        return encode_plain_messages(topic, records, batch.records, key)
+        messages = encode_plain_messages(topic, records, batch.records, key)
+        starts_anew = batch.change and any(record.get(CHANGE) in ("truncate", "reload") for record in records[:1])
+        return messages._replace(to_all_partitions=bool(starts_anew))
 
     def _require_plain_format(self, batch: Batch) -> None:
         """Raise an error unless the task accepts flat objects. They must not get among change events."""
@@ -213,7 +243,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if needs_keys and messages.to_all_partitions:
             messages = messages._replace(keys=[TRUNCATION_KEY])
         sizes = messages.list_sizes()
-        if max(sizes, default=0) + MESSAGE_OVERHEAD > rules.max_bytes or (needs_keys and None in messages.keys):
+        if max(sizes, default=0) > rules.max_bytes or (needs_keys and None in messages.keys):
             refusals = [
                 (index, refusal)
                 for index, (key, size) in enumerate(zip(messages.keys, sizes, strict=True))
@@ -224,7 +254,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             raise RecordsRefused(
                 [RecordError(batch.records[index], str(why), code=why.code) for index, why in refusals]
             )
-        return messages, sum(sizes) + MESSAGE_OVERHEAD * len(sizes)
+        return messages, sum(sizes)
 
     def _choose_topic(self, name: str, stream: str) -> str:
         """Replace the characters that Kafka does not allow, as Debezium does. Raises Permanent if names collide."""
@@ -240,13 +270,11 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
 
     async def _prepare_topic(self, topic: str) -> TopicRules:
         if topic not in self._rules:
-            assert self._writer is not None
             if not await count_partitions(self._kafka, topic):
                 config = {name: str(value) for name, value in self.options.topic_config.items()}
                 await create_topic(self._kafka, topic, self.options.partitions or BROKER_DEFAULT, config)
                 await self._report_lost_topic(topic)
             self._rules[topic] = await read_topic_rules(self._kafka, topic)
-            await self._writer.limit_batches(self._rules[topic].max_bytes - MESSAGE_OVERHEAD)
         return self._rules[topic]
 
     async def _report_lost_topic(self, topic: str) -> None:
@@ -260,6 +288,14 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             self.context.warn(text)
             await self.context.alert(text)
 
+    def _warn_of_repeats(self, state: StateTopic) -> None:
+        """Warn if an earlier run has sent messages, but has neither finished nor been continued."""
+        shard = self._shard
+        published = max([(shard.generation, ""), *_list_published_runs(state)])
+        for run, stored in _list_positions(state):
+            if stored.records and published < (stored.generation, run) < (shard.generation, shard.run):
+                self.context.warn(f"run {run} has ended early, so the messages that it has sent may be sent again")
+
     def _require_current_run(self, *, has_begun: bool) -> None:
         """Raise Permanent if the messages of this run would repeat others, or follow newer versions of their rows."""
         shard = self._shard
@@ -268,7 +304,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             if stored.generation > shard.generation:
                 raise build_superseded_error(shard.run, run)
         published = _list_published_runs(state)
-        newer = [run for run in published if rank_run(*run) > rank_run(shard.generation, shard.run)]
+        newer = [run for run in published if run > (shard.generation, shard.run)]
         may_be_forgotten = len(newer) >= KEPT_RUNS
         if not has_begun and (may_be_forgotten or (newer and shard.mode == "upsert")):
             raise build_superseded_error(shard.run, newer[-1][1])
@@ -334,6 +370,24 @@ def _drop_event_details(batch: Batch) -> Batch:
     return msgspec.structs.replace(batch, records=records)
 
 
+def _split_changes(batch: Batch) -> Iterator[Batch]:
+    """Split a large batch of changes. A delete stays with the next change, which may give its row a new key."""
+    records = batch.records
+    if batch.change is None or len(records) <= MAX_ENCODED_CHANGES:
+        yield batch
+        return
+    start = 0
+    while start < len(records):
+        end = start + MAX_ENCODED_CHANGES
+        if isinstance(records, Columns):
+            yield replace(batch, records=Columns(records.table.slice(start, MAX_ENCODED_CHANGES)))
+        else:
+            if end < len(records) and records[end - 1].get(CHANGE) == "delete" != records[end].get(CHANGE):
+                end += 1
+            yield replace(batch, records=records[start:end])
+        start = end
+
+
 def _list_positions(state: StateTopic) -> list[tuple[str, StoredPosition]]:
     """List the run and the last position of each shard, whether or not it was committed."""
     return [(str(key[1]), state.decode_position(value)) for key, value in state.iter_entries("position")]
@@ -341,13 +395,12 @@ def _list_positions(state: StateTopic) -> list[tuple[str, StoredPosition]]:
 
 def _list_published_runs(state: StateTopic) -> list[tuple[int, str]]:
     """List the generation and the id of each published run, from old to new."""
-    runs = [(int(key[1]), str(key[2])) for key, _ in state.iter_entries("published")]
-    return sorted(runs, key=lambda run: rank_run(*run))
+    return sorted((int(key[1]), str(key[2])) for key, _ in state.iter_entries("published"))
 
 
 def _explain_refusal(topic: str, rules: TopicRules, key: bytes | None, size: int) -> Permanent | None:
-    if size + MESSAGE_OVERHEAD > rules.max_bytes:
-        problem = f"a message needs {size + MESSAGE_OVERHEAD:,} bytes, but the topic {topic} allows {rules.max_bytes:,}"
+    if size > rules.max_bytes:
+        problem = f"a message needs {size:,} bytes, but the topic {topic} allows {rules.max_bytes:,}"
         return Permanent(problem, code="too-large", remedy="raise its max.message.bytes, or drop the large field")
     if key is None and "compact" in rules.policy:
         problem = f"a message has no key, which the compacted topic {topic} requires"

@@ -13,7 +13,8 @@ import asyncio
 import hashlib
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -39,6 +40,7 @@ UNASSIGNED = -1
 """As a partition: the key chooses it."""
 _PRODUCER_CONFIG = {
     "allow.auto.create.topics": False,
+    "batch.size": MAX_BATCH_BYTES,
     "compression.type": "lz4",
     "linger.ms": 20,
     "log.queue": True,  # it is never read; the driver would print fatal errors at any log level
@@ -92,7 +94,8 @@ class TransactionalWriter:
         digest = hashlib.blake2b(msgspec.json.encode([state.name, *state.scope, shard]), digest_size=12).hexdigest()
         self._transactional_id = f"collect-{digest}"
         self._producer: Producer | None = None
-        self._batch_bytes = MAX_BATCH_BYTES
+        self._is_open = False
+        """A transaction has begun."""
         self._is_owner = False
         """It has read the position after taking over, or committed it."""
         self.stored = StoredPosition()
@@ -102,12 +105,6 @@ class TransactionalWriter:
         positions = await self._state.read_positions([self._key], self._take_over)
         self.stored = positions.get(self._key, StoredPosition())
         return self.stored
-
-    async def limit_batches(self, max_bytes: int) -> None:
-        """Keep the batches of later transactions within the limit of a topic. The driver has one size for all."""
-        if max_bytes < self._batch_bytes:
-            self._batch_bytes = max_bytes
-            await self.close()
 
     async def acquire_shard(self, expected: Position, check: Callable[[], None]) -> None:
         """Become the only writer, unless that has happened. Raises WriterFenced if the position is not `expected`.
@@ -123,8 +120,20 @@ class TransactionalWriter:
             self._is_owner = True
         self._require_position(expected)
 
-    async def commit(self, batches: Sequence[Messages], to: StoredPosition) -> None:
-        """Send the messages and the position in one transaction. Call `acquire_shard` first.
+    async def send(self, batches: Sequence[Messages], limits: Mapping[str, int]) -> None:
+        """Add messages to the transaction, and wait until the brokers have them. Call `acquire_shard` first.
+
+        `limits`: the `max.message.bytes` of each topic. Raises as `commit` does.
+        """
+        try:
+            truncated = {messages.topic for messages in batches if messages.to_all_partitions}
+            partitions = {topic: await count_partitions(self._kafka, topic) for topic in truncated}
+            await self._produce(lambda producer: self._queue_messages(producer, batches, limits, partitions))
+        except CollectError as error:
+            raise await self._explain_failure(error) from None
+
+    async def commit(self, to: StoredPosition) -> None:
+        """Commit the messages with their position. That comes last, because it blocks the readers of the state.
 
         Raises:
             WriterFenced: Another writer has moved the position.
@@ -132,14 +141,19 @@ class TransactionalWriter:
             Retryable: It is unknown whether the transaction was committed. The next writer finds that out.
 
         """
+        assert self._producer is not None
+        key = self._state.encode_key(self._key)
         try:
-            await self._run_transaction(batches, to)
+            await self._produce(lambda producer: producer.produce(self._state.name, msgspec.json.encode(to), key, 0))
+            await self._await_call(self._producer.commit_transaction)
         except CollectError as error:
             raise await self._explain_failure(error) from None
+        self._is_open = False
         self.stored = to
 
     async def close(self) -> None:
-        """Drop the producer, in a thread, because the driver waits for its own threads."""
+        """Abort an open transaction, and drop the producer in a thread, because that waits for the driver."""
+        await self._abort_transaction()
         producers = [self._producer]
         self._producer = None
         self._is_owner = False
@@ -152,36 +166,43 @@ class TransactionalWriter:
 
     async def _take_over(self) -> None:
         if self._producer is None:
-            own = {"transactional.id": self._transactional_id, "batch.size": self._batch_bytes}
+            own = {"transactional.id": self._transactional_id}
             self._producer = await self._kafka.create_producer(_PRODUCER_CONFIG | own)
             await self._await_call(self._producer.init_transactions)
 
-    async def _run_transaction(self, batches: Sequence[Messages], to: StoredPosition) -> None:
+    async def _produce(self, queue: "Callable[[Producer], object]") -> None:
+        """Let `queue` add messages to the transaction, in a thread, and wait for their delivery."""
         producer = self._producer
         assert producer is not None
-        truncated = {messages.topic for messages in batches if messages.to_all_partitions}
-        partitions = {topic: await count_partitions(self._kafka, topic) for topic in truncated}
-        await self._call(producer.begin_transaction)
+        if not self._is_open:
+            await self._call(producer.begin_transaction)
+            self._is_open = True
         try:
-            await self._call(self._send_messages, producer, batches, partitions)
+            await self._call(queue, producer)
             while await self._call(producer.flush, CALL_SECONDS):  # at most until the transaction times out
                 self._kafka.raise_permanent_fault()
-            # The position comes last, because it blocks the readers of the state until the transaction ends.
-            key = self._state.encode_key(self._key)
-            await self._call(producer.produce, self._state.name, msgspec.json.encode(to), key, 0)
         except Retryable as error:
-            if get_error_name(error) not in _FAILED_STATES:
-                raise
-        await self._await_call(producer.commit_transaction)
+            if get_error_name(error) in _FAILED_STATES:
+                await self._await_call(producer.commit_transaction)
+            raise
 
-    def _send_messages(self, producer: "Producer", batches: Sequence[Messages], partitions: dict[str, int]) -> None:
+    def _queue_messages(
+        self, producer: "Producer", batches: Sequence[Messages], limits: Mapping[str, int], partitions: dict[str, int]
+    ) -> None:
         produce = producer.produce
-        for topic, keys, values, headers, to_all_partitions in batches:
-            if not (headers or to_all_partitions or None in keys):
+        queued = Counter[str]()
+        for messages in batches:
+            topic, keys, values, headers, to_all_partitions = messages
+            is_small = limits[topic] < MAX_BATCH_BYTES
+            if not (is_small or headers or to_all_partitions or None in keys):
                 for key, value in zip(keys, values, strict=True):
                     produce(topic, value, key)
                 continue
-            for index, (key, value) in enumerate(zip(keys, values, strict=True)):
+            for index, (key, value, size) in enumerate(zip(keys, values, messages.list_sizes(), strict=True)):
+                if is_small and queued[topic] + size > limits[topic]:  # the limit applies to the driver's batches too
+                    producer.flush(TRANSACTION_TIMEOUT)
+                    queued.clear()
+                queued[topic] += size
                 chosen = self._keyless_partition if key is None else UNASSIGNED
                 own: Any = headers.get(index)
                 for partition in range(partitions[topic]) if to_all_partitions else (chosen,):
@@ -208,15 +229,20 @@ class TransactionalWriter:
                 f"{self._kafka.server}: the producer has failed: {error.__cause__}", code="server"
             ) from None
 
-    async def _explain_failure(self, error: CollectError) -> CollectError:
-        """Abort the transaction if that is possible, so that consumers need not wait for its timeout."""
-        assert self._producer is not None
-        name = get_error_name(error)
-        names = {name}
+    async def _abort_transaction(self) -> str:
+        """Try to abort, so that consumers need not wait for the timeout. Returns the name of the error, or ""."""
+        if self._producer is None or not self._is_open:
+            return ""
+        self._is_open = False
         try:
             await self._call(self._producer.abort_transaction, ABORT_SECONDS)
-        except CollectError as refusal:
-            names.add(get_error_name(refusal))
+        except CollectError as error:
+            return get_error_name(error)
+        return ""
+
+    async def _explain_failure(self, error: CollectError) -> CollectError:
+        name = get_error_name(error)
+        names = {name, await self._abort_transaction()}
         await self.close()
         if not names.isdisjoint(_FENCING_ERRORS):
             before = self.stored.position

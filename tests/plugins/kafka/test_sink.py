@@ -6,6 +6,7 @@ import uuid
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Columns,
     Permanent,
     Record,
     RecordsRefused,
@@ -151,6 +153,22 @@ async def test_a_writer_that_froze_within_its_commit_is_aborted(destination: Des
     assert destination.read_ids(4) == [*range(4)]
 
 
+async def test_changes_that_were_sent_before_their_checkpoint_commit_with_it(
+    destination: Destination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sink_module, "MAX_TRANSACTION_BYTES", 1000)
+    monkeypatch.setattr(sink_module, "MAX_ENCODED_CHANGES", 7)
+    records = [{"id": number, "_change": "insert" if number % 3 else "delete"} for number in range(100)]
+    killed, _ = await destination.open_sink(changes=True)
+    await killed.write(Batch("", records, None, 1, change=ChangeStep()))
+    assert len(killed._pending) < 2
+    sink, position = await destination.open_sink(changes=True)
+    await sink.write(Batch("", records, position, 1, change=ChangeStep()))
+    await sink.write(Batch("", Columns(pa.Table.from_pylist(records)), 1, 2, change=ChangeStep()))
+    await sink.commit(None, Checkpoint(2))
+    assert destination.read_ids(200) == [*range(100)] * 2
+
+
 async def test_a_run_cannot_write_after_a_full_refresh(destination: Destination) -> None:
     old, _ = await destination.open_sink()
     new, _ = await destination.open_sink(run="r02", generation=1)
@@ -159,6 +177,15 @@ async def test_a_run_cannot_write_after_a_full_refresh(destination: Destination)
         await commit_ids(old, None, 1, ["old"])
     await commit_ids(new, 1, 2)
     assert destination.read_ids(2) == [0, 1]
+
+
+async def test_a_run_warns_if_it_may_repeat_an_unfinished_one(destination: Destination) -> None:
+    failed, _ = await destination.open_sink()
+    await commit_ids(failed, None, 1)
+    sink, _ = await destination.open_sink(run="r02")
+    await sink.publish(RunSummary(task=destination.topic, run="r02"))
+    await destination.open_sink(run="r03")
+    assert destination.warnings == ["run r01 has ended early, so the messages that it has sent may be sent again"]
 
 
 async def test_old_runs_leave_the_state_and_cannot_repeat(
