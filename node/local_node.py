@@ -263,6 +263,7 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
         captures_changes=lambda name: (source := registry.find_source(name)) is not None and source.captures_changes,
         reads_offsets=lambda name: issubclass(registry.find_source(name) or Source, ReadsOffsets),
+        writes_log=lambda tables: any(sink and sink.is_log for sink in map(registry.find_sink_traits, tables)),
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.batches.take_intact_facts,
         founded=founded,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from collect_node.plugin.changes import SlotSize
+from collect_node.schema.spec import PluginTable
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, negotiate_protocol
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
@@ -78,6 +79,7 @@ class Core:
         resumes: Callable[[str], bool] = lambda _: False,
         captures_changes: Callable[[str], bool] = lambda _: False,
         reads_offsets: Callable[[str], bool] = lambda _: False,
+        writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False,
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
@@ -117,6 +119,7 @@ class Core:
             permits=RunPermits(config.leases.ttl),
         )
         self.scheduler.reads_offsets = reads_offsets
+        self.scheduler.writes_log = writes_log
         self.steward = Steward(
             self.scheduler,
             sharded=sharded,

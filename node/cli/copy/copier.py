@@ -302,7 +302,9 @@ class Copier:
         if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
-            self.result.resumed = self._reads_offsets and task.state == "failed"  # the node continues that run
+            writes_log = self._is_incremental and any(sink.is_log for sink in self._list_sinks())
+            continues_run = self._reads_offsets or (writes_log and len(self._streams) == 1)
+            self.result.resumed = continues_run and task.state == "failed"  # the node continues that run
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
         elif self._compares_runs and task.state in TERMINAL and not _can_continue(reader):
             await self._start_run()
@@ -564,6 +566,7 @@ class Copier:
             return
         differences = OmissionsJob.read_result(report)
         is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
+        is_export |= all(sink.is_log for sink in self._list_sinks())
         self.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
         self.result.unlisted = {} if is_export else differences.unlisted
         self.result.stale_tables = differences.stale_tables

@@ -170,7 +170,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
     if loaded := _find_load_to_retry(task, run):
         run.begin_steps(loaded)
         return
-    if origin := _find_run_to_resume(task, run, reads_offsets=scheduler.reads_offsets(spec.source["plugin"])):
+    if origin := _find_run_to_resume(scheduler, task, run):
         _resume_from_run(scheduler, task, run, origin)
         return
     if spec.incremental is not None:
@@ -196,16 +196,19 @@ def _find_load_to_retry(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
     return fact.loaded
 
 
-def _find_run_to_resume(task: LiveTask, run: LiveRun, *, reads_offsets: bool) -> str:
+def _find_run_to_resume(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> str:
     """Return the earlier run whose positions this run takes over. "": none.
 
     Usually that is the run that the user retries. Some sources, such as queues, deliver each record only once. For
     them, an unpublished last run is continued too, because only a later run can publish what it has committed. So
-    is that of a source that `ReadsOffsets`, whose committed records may have expired, or be visible in a queue already.
+    is that of a source that `ReadsOffsets`, whose committed records may have expired, and an incremental run into a
+    sink that `is_log`, which would get these records a second time.
     """
     if run.request.origin and not _is_retry_obsolete(task, run):
         return run.request.origin
-    if not (run.resumes_by_position or (reads_offsets and run.effective.spec.mode == "incremental")):
+    spec = run.effective.spec
+    reads_offsets = scheduler.reads_offsets(spec.source["plugin"])
+    if spec.mode != "incremental" or not (run.resumes_by_position or reads_offsets or scheduler.writes_log(spec.sink)):
         return ""
     last = max((name for name in task.facts.runs.keys() - task.replay_runs if name < run.name), default="")
     fact = merge.pick_run_fact(task.facts.runs[last].facts) if last else None
@@ -213,8 +216,10 @@ def _find_run_to_resume(task: LiveTask, run: LiveRun, *, reads_offsets: bool) ->
         return ""
     if fact.loaded is not None:
         return ""
-    if reads_offsets and not _has_plan_for_one_stream(task.facts.runs[last]):
+    if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last])):
         return ""
+    if fact.error_code == "source-changed" and not (run.resumes_by_position or reads_offsets):
+        return ""  # its positions mean nothing any more
     if fact.sink_generation is not None and not (fact.origin or fact.totals.written):
         return ""  # it was stopped before it stored anything; the sink may have another run under its id
     return last if fact.state in ("failed", "cancelled") and fact.revision >= task.desired.cursor_revision else ""

@@ -2,10 +2,10 @@
 
 import heapq
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count
 
-from collect_node.schema.spec import Retry
+from collect_node.schema.spec import PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
@@ -60,6 +60,8 @@ class SchedulerState:
         self.wall_ms = 0
         self.reads_offsets: Callable[[str], bool] = lambda _: False
         """Tells whether the source with this name `ReadsOffsets`."""
+        self.writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False
+        """Tells whether one of these sinks `is_log`."""
         self.mesh_id = ""
         """Tells this mesh's submits from those of another mesh with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS

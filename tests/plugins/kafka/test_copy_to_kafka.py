@@ -62,6 +62,24 @@ def test_incremental_copies_send_each_row_once(kafka: str) -> None:
         assert Counter(keys) == Counter([b"1", b"2", b"3", b"4", b"100"])
 
 
+def test_the_next_call_continues_a_failed_one(kafka: str) -> None:
+    """The first rows fill a transaction. Then one is too large, and no dead letter is allowed."""
+    topic = f"t{uuid.uuid4().hex[:12]}"
+    settings = ["errors.max=0", "limits.shards=1", "limits.batch_records=1"]
+    arguments = ["shop.db", f"{kafka}/{topic}", "--table", "notes", "--incremental", "id"]
+    arguments += [f"--set={setting}" for setting in settings]
+    with closing(sqlite3.connect("shop.db", isolation_level=None)) as db:
+        db.execute("CREATE TABLE notes (id integer PRIMARY KEY, body text)")
+        db.executemany("INSERT INTO notes VALUES (?, ?)", [(number, "x" * 900_000) for number in range(1, 22)])
+        db.execute("UPDATE notes SET body = body || body WHERE id = 21")
+        read_result(*arguments, code=1)
+        wait_for_messages(kafka, topic, 1)
+        db.execute("REPLACE INTO notes VALUES (21, 'shorter'), (22, 'new')")
+    result = read_result(*arguments, code=3)  # the dead letter of the first call is still listed
+    assert (result.resumed, result.left_out) == (True, {})
+    assert [int(message.key() or b"") for message in wait_for_messages(kafka, topic, 22)] == [*range(1, 23)]
+
+
 def test_follow_needs_a_slot_that_stays_and_says_so_before_it_connects() -> None:
     _, message = read_error("postgresql://me@127.0.0.1:1/shop", "kafka://127.0.0.1:1", "--follow", code=2)
     assert message.startswith("--follow: this sink needs a replication slot that stays")

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin import Permanent, Retryable, WriterFenced
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
@@ -100,6 +100,20 @@ async def test_a_full_sink_gets_a_commit(bench: JobHarness, store: StoreFactory)
     sink, stored = store()
     await bench.run(job({"total": 10, "size": 2}, {**sink, "room": 3}))
     assert stored.commits == [(None, 4), (4, 8), (8, 10)]
+
+
+async def test_a_fenced_writer_does_not_open_the_sink_again(bench: JobHarness, store: StoreFactory) -> None:
+    sink, stored = store()
+
+    def fence(step: str, _value: Any) -> None:
+        if step == "commit":
+            stored.before = lambda _step, _value: None
+            stored.positions["run", "part-0"] = 2
+            raise WriterFenced(2)
+
+    stored.before = fence
+    report = await bench.run(job({"total": 10, "size": 2}, sink))
+    assert (report.state, report.code, report.retryable, stored.commits) == ("failed", "conflict", True, [])
 
 
 async def test_a_queue_is_acknowledged_after_all_sinks(bench: JobHarness, store: StoreFactory) -> None:

@@ -296,6 +296,8 @@ async def test_reports_are_sanitized_and_shown(client: AsyncClient) -> None:
             "/sink/list",
         ),
         ({"sink": {"plugin": "rabbitmq", "url": "amqp://example.com", "routing_key": "{item}"}}, "/sink/routing_key"),
+        ({"source": EVERY_TABLE, "sink": {"plugin": "kafka", "url": "kafka://a.com/{stream}"}}, "/sink/topic"),
+        ({"sink": {"plugin": "kafka", "url": "kafka://a.com"}}, "/sink/topic"),
         ({"steps": [{"sql": "ANALYZE"}]}, "/steps"),
         ({"diff": {"schedule": "every 1h"}}, "/diff"),
         ({"sink": [{"plugin": "http", "url": "https://example.com"}] * 2}, "/sink"),
