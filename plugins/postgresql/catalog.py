@@ -452,9 +452,9 @@ SELECT json_build_object(
   'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
                                            xmin::text, {_IS_PUBLISHED},
                                            EXISTS (SELECT FROM pg_enum WHERE enumtypid = atttypid), attnotnull,
-                                           atthasdef AND attgenerated = '' AND EXISTS (
-                                             SELECT FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum
-                                             AND starts_with(pg_get_expr(adbin, 0), 'nextval(')))
+                                           CASE WHEN atthasdef AND attgenerated = '' THEN (
+                                             SELECT starts_with(pg_get_expr(adbin, 0), 'nextval(') FROM pg_attrdef
+                                             WHERE adrelid = attrelid AND adnum = attnum) ELSE false END)
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(
