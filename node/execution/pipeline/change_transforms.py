@@ -151,7 +151,8 @@ class TableTransforms(TracedTransforms):
         self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE, LOG_POSITION)
         self._publishes = publishes_changes(plugins.spec, plugins.registry)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
-        self._needs_key = any(table.get("mode") == "upsert" for table in plugins.spec.sink)
+        self._keyed_sinks = [table for table in plugins.spec.sink if table.get("mode") == "upsert" or self._publishes]
+        self._needs_key = bool(self._keyed_sinks)
         self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
         self._has_whole_key = False
         self._has_warned = False
@@ -202,9 +203,10 @@ class TableTransforms(TracedTransforms):
             return tuple(traced)
         rule = streams.merge_stream_rules(spec, rows.stream)
         several = self._plugins.binder.has_several_streams
-        table = next(table for table in spec.sink if table.get("mode") == "upsert")
+        table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
-        if self._mirrors and self._source_key and not key:
+        has_partial_events = self._publishes and rows.change and rows.change.old_rows_remedy
+        if (self._mirrors or has_partial_events) and self._source_key and not key:
             remedy = "set key to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
@@ -232,7 +234,7 @@ class TableTransforms(TracedTransforms):
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
-        elif batch.change is not None and self._mirrors and self._key and not {*self._source_key} <= {*self._key}:
+        elif batch.change and (self._mirrors or self._publishes) and self._key and {*self._source_key} - {*self._key}:
             self._warn_of_repeated_keys(rows.stream, result.records)
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
