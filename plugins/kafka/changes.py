@@ -214,6 +214,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         if self._layout is None and self._topic not in known and (events := await self._sample_events(1)):
             self._layout = events[0].layout
             origin["keyless"] = not (self._layout and self._layout.schema.key)
+        if "keyless" not in origin and self._changes.starts_over:
+            self.context.warn(f"the topic {self._topic} has no change events yet, so the copy stays as it is")
         if "keyless" not in origin or not selects(self._topic):
             return {}
         if origin["keyless"]:

@@ -23,6 +23,7 @@ from node.cli.copy.report import ProgressBars, describe_differences, describe_si
 from node.cli.failures import UsageError, sanitize_text
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
+from node.execution.host.change_rules import publishes_changes
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import PLACEHOLDER, fill_stream_name
 from node.spec.units import format_size
@@ -243,6 +244,9 @@ class Follower(Copier):
         if self._node.find_task() is None or not all(map(self._is_own, written)):
             raise UsageError("there is no earlier call of this command to continue; leave out --stream")
         tables = {stream.name for stream in self._streams}
+        if publishes_changes(self._job.task.spec, self._registry):  # its topics are inspected as one destination
+            position = find_change_position(self._node.open_task().live_task)
+            tables = {*position.tables} if position else set()
         if "" in tables:
             raise UsageError("this copy has a single destination, which --full-refresh loads again; leave out --stream")
         for name in names:

@@ -150,23 +150,26 @@ def test_the_changes_of_mysql_become_events_too(mariadb: str, kafka: str) -> Non
 
 def test_a_masked_primary_key_must_be_named_as_the_key(postgresql_logical: str, postgresql: str, kafka: str) -> None:
     """Events without a key must have whole old rows, or no reader can tell which row they change."""
-    cards = "CREATE TABLE cards (number text PRIMARY KEY, uses int)"
-    database = create_database(postgresql_logical, f"{cards}; INSERT INTO cards VALUES (4e15 + 1, 1), (4e15 + 2, 2)")
+    setup = "CREATE TABLE cards (number text PRIMARY KEY, uses int)"
+    setup += "; INSERT INTO cards VALUES ('1234-0001', 1), ('1234-0002', 2)"
+    mask = '--set=streams.cards.transform=[{"plugin": "fields", "mask": {"number": "last4"}}]'
+    refused = create_database(postgresql_logical, setup)
+    assert "set --key to the fields that identify a row" in run_copy(refused, kafka, *ONCE, mask).stderr
+    drop_slots(refused)
+    database = create_database(postgresql_logical, setup)
     prefix = f"t{uuid.uuid4().hex[:8]}"
-    mask = 'streams.cards.transform=[{"plugin": "fields", "mask": {"number": "last4"}}]'
-    arguments = (database, kafka, *ONCE, f"--set=sink.topic_prefix={prefix}", f"--set={mask}")
-    refused = run_copy(*arguments)
-    assert refused.returncode
-    assert "set key to the fields that identify a row" in refused.stderr
-    keyed = (*arguments, '--set=streams.cards.key=["number"]')
+    keyed = (database, kafka, *ONCE, mask, f"--set=sink.topic_prefix={prefix}", '--set=streams.cards.key=["number"]')
     copy(*keyed)
     run_psql(database, "UPDATE cards SET uses = 7 WHERE uses = 1; DELETE FROM cards WHERE uses = 2")
     copy(*keyed)
-    drop_slots(database)
     mirror = create_database(postgresql)
     events.wait_for_events(kafka, f"{prefix}.public.cards", 5)
     copy(f"{kafka}/{prefix}.public.cards", mirror, "--sink-table", "cards")
     assert read_rows(mirror, "cards") == ["(***0001,7)"]
+    copy(*keyed, "--full-refresh", "--stream", "cards", "--yes")
+    drop_slots(database)
+    messages = events.wait_for_events(kafka, f"{prefix}.public.cards", 7)
+    assert [json.loads(message.value or "")["payload"]["op"] for message in messages[5:]] == ["t", "r"]
 
 
 @pytest.mark.parametrize("table", events.TOPICS)
