@@ -261,7 +261,7 @@ def kafka_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def kafka(kafka_folder: Path) -> Iterator[str]:
-    with run_kafka(kafka_folder) as url:
+    with run_kafka(kafka_folder, "broker.session.timeout.ms=300000") as url:  # a busy host must not fence the broker
         yield url
 
 

@@ -62,14 +62,20 @@ class _Faults:
         self._password_hosts = context.secrets.get(options.password or "")
         self.permanent: CollectError | None = None
         self.last = ""
-        self.all_brokers_down = False
+        self._all_brokers_down = False
+        self._failed_brokers = set[str]()
 
     def note_error(self, error: "KafkaError") -> None:
         if error.name() == "_ALL_BROKERS_DOWN":
-            self.all_brokers_down = True
+            self._all_brokers_down = True
         else:
             self.last = _DRIVER_DETAILS.sub("", error.str())
+            self._failed_brokers.add(self.last.partition(": ")[0])
             self.permanent = self.permanent or _explain_login_error(error, self._options)
+
+    def have_all_failed(self, brokers: Iterable[str]) -> bool:
+        """The driver may also report that all brokers are down before it has been given the last one."""
+        return self._all_brokers_down and self._failed_brokers.issuperset(brokers)
 
     def find_address(self, host: str, port: int) -> str:
         """Return the address at which a broker may be reached; "" if there is none. The driver's threads call it."""
@@ -144,10 +150,8 @@ class KafkaConnection:
             while (await self.call(wait, futures, POLL_INTERVAL)).not_done:
                 self._admin.poll(0)
                 self.raise_permanent_fault()
-                gives_up = (
-                    self._faults.all_brokers_down and is_command(self._context.network) and not self._has_answered
-                )
-                if gives_up or time.monotonic() > deadline:
+                is_impatient = is_command(self._context.network) and not self._has_answered
+                if (is_impatient and self._faults.have_all_failed(self._brokers)) or time.monotonic() > deadline:
                     raise self._build_unreachable_error()
             self._has_answered = True
             return [future.result() for future in futures]
@@ -194,7 +198,12 @@ class KafkaConnection:
             futures = admin.list_offsets(request, isolation_level=level, request_timeout=RESPONSE_TIMEOUT)
             return [futures[partition] for partition in request]
 
-        return [result.offset for result in await self.ask(send)]
+        try:
+            return [result.offset for result in await self.ask(send)]
+        except Permanent as error:
+            if error.code != "source-missing":
+                raise
+            raise Retryable(f"the partitions of {topic} are being created or deleted", code="busy") from error
 
     def raise_permanent_fault(self) -> None:
         """Raise the refusal of a login, a certificate or a broker's address. The driver itself would try for ever."""

@@ -24,6 +24,7 @@ CHECK_SECONDS = 2.0
 """Seconds without a message after which the reader asks whether the topic still has the offsets."""
 MAX_WAITING_BYTES = 128 << 20
 """The memory for messages that wait for older ones of other partitions. A partition is paused at its share of it."""
+UNKNOWN_PARTITION_ERRORS = ("UNKNOWN_TOPIC_OR_PART", "UNKNOWN_TOPIC_ID", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION")
 MESSAGE_OVERHEAD = 300
 """Bytes that the driver needs for a message besides its value."""
 
@@ -153,6 +154,9 @@ class OffsetReader:
             if not await self._skip_lost_offsets() and "truncation" in error.str():  # it has grown again since
                 await self._report_gap(f"a partition of {self._end.topic} went back: {error.str()}")
             await self._assign_partitions()
+        elif error.name() in UNKNOWN_PARTITION_ERRORS:  # a broker may not know a new partition yet
+            if await self._has_same_topic():
+                raise Retryable(f"{self._kafka.server}: {error.str()}", code="busy")
         elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the driver looks for a group that is never used
             raise self._kafka.translate_error(error)
 

@@ -45,6 +45,7 @@ from plugins.option_kinds import LOGIN
 if TYPE_CHECKING:
     from confluent_kafka import Message
 
+SAMPLE_BYTES = 4 << 20
 SAMPLE_MESSAGES = 1000
 MIN_SAMPLED_OFFSETS = 5000
 """The plan infers types from this many messages, if the run has at least so many offsets. Otherwise the sinks do."""
@@ -202,7 +203,9 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             kafka = KafkaConnection(self.context)
             stack.push_async_callback(kafka.close)
             reader = OffsetReader(kafka, self.context, topic.start, replace(topic.end, offsets=ends), by_time=False)
-            messages = await reader.read_messages(share * len(ends), 4 << 20)
+            messages: list[Message] = []
+            while not reader.is_done and sum(map(len, messages)) < SAMPLE_BYTES:
+                messages += await reader.read_messages(share * len(ends), SAMPLE_BYTES)
         return [value for message in messages if (value := message.value())]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:

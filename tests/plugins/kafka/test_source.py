@@ -2,6 +2,7 @@
 
 import json
 import random
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -176,11 +177,12 @@ async def test_partitions_are_merged_by_time_for_an_upsert(kafka: str, monkeypat
     monkeypatch.setattr(reader, "MAX_POLL_MESSAGES", 500)
     topic = ScratchTopic(kafka, 3)
     chance = random.Random(2)
+    now_ms = int(time.time() * 1000)
     with Producer(topic.config | {"enable.idempotence": True}) as producer:
         for number in range(3000):
             partition = chance.choices(range(3), (10, 3, 1))[0]
             value = json.dumps({"id": number}).encode()
-            producer.produce(topic.name, value, partition=partition, timestamp=4_000_000_000 * 400 + number)
+            producer.produce(topic.name, value, partition=partition, timestamp=now_ms + number)
         assert producer.flush(TIMEOUT) == 0
     assert await Runs(topic).read_run(needs_order=True, hints={"shards": 3}) == make_rows(0, 3000)
 
