@@ -24,6 +24,7 @@ _TYPES = {
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MAX_TIMESTAMP = 253_402_300_799_999
 """The last millisecond of the year 9999. Some producers send microseconds by mistake."""
+_SAMPLED_MESSAGES = 20
 
 
 class MetadataFields:
@@ -32,6 +33,20 @@ class MetadataFields:
     def __init__(self, fields: Mapping[str, Property], context: PluginContext) -> None:
         self._fields = fields
         self._context = context
+
+    def report_omissions(self, messages: "Sequence[Message]") -> None:
+        """Warn if a sample of the messages has headers, or keys that their values lack, and no field takes them."""
+        sample = messages[:_SAMPLED_MESSAGES]
+        present: dict[Property, bool] = {
+            "key": any((message.key() or b"") not in (message.value() or b"") for message in sample),
+            "headers": any(message.headers() for message in sample),
+        }
+        for name, is_present in present.items():
+            if is_present and name not in self._fields.values():
+                self._context.warn(
+                    f"the property {name} of the messages is not copied; to keep it in a field, set "
+                    f'metadata._{name} = "{name}" in the source. Only a first or full run says this'
+                )
 
     def extend_schema(self, schema: Schema, records: Sequence[Record]) -> Schema:
         """Declare the fields. If the schema is empty, those of the first record precede them, with open types."""

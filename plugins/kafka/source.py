@@ -223,6 +223,8 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             offsets = reader.offsets
             messages = await reader.read_messages(context.batch_records, context.batch_bytes)
             if reader.offsets != offsets:
+                if not (request.source_state or context.is_preview):
+                    self._metadata.report_omissions([message for message in messages[:100] if message.value()])
                 batch = await self._build_batch(messages, decoder, Batch(end.topic, [], position, None))
                 position = batch.end = replace(end, offsets=reader.offsets).to_json()
                 if batch.dropped and request.needs_order:

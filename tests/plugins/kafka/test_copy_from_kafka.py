@@ -9,7 +9,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from collect_node import AsyncClient
 from node.cli.tasks.show import format_task
@@ -114,3 +114,19 @@ async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str,
         async with aiohttp.request("GET", f"{node.url}/metrics/tasks", headers=headers) as answer:
             assert re.search(r"^collect_task_lag_records\{.*\} 7", await answer.text(), re.MULTILINE)
     assert read_ids(mesh.root / "out/shop.db", "orders") == [*range(5)]
+
+
+def test_the_first_run_names_the_keys_and_headers_that_it_leaves_out(kafka: str) -> None:
+    topic = ScratchTopic(kafka)
+
+    def send_message() -> None:
+        with Producer(topic.config) as producer:
+            producer.produce(topic.name, b'{"id": 1}', b"tenant-7", headers={"trace": b"a"})
+            assert producer.flush(TIMEOUT) == 0
+
+    send_message()
+    (warning,) = read_result(topic.url, "keys.db", "--set", 'source.metadata._key="key"').warnings
+    assert 'metadata._headers = "headers"' in warning
+    assert len(read_result(topic.url, "values.db").warnings) == 2
+    send_message()
+    assert read_result(topic.url, "values.db").warnings == []
