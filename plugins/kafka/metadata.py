@@ -24,7 +24,6 @@ _TYPES = {
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MAX_TIMESTAMP = 253_402_300_799_999
 """The last millisecond of the year 9999. Some producers send microseconds by mistake."""
-_SAMPLED_MESSAGES = 20
 
 
 class MetadataFields:
@@ -34,9 +33,8 @@ class MetadataFields:
         self._fields = fields
         self._context = context
 
-    def report_omissions(self, messages: "Sequence[Message]") -> None:
+    def report_omissions(self, sample: "Sequence[Message]") -> None:
         """Warn if a sample of the messages has headers, or keys that their values lack, and no field takes them."""
-        sample = messages[:_SAMPLED_MESSAGES]
         present: dict[Property, bool] = {
             "key": any((message.key() or b"") not in (message.value() or b"") for message in sample),
             "headers": any(message.headers() for message in sample),

@@ -52,7 +52,7 @@ MIN_SAMPLED_OFFSETS = 5000
 MAX_COUNTED_TOPICS = 20
 """Counting the records of a topic takes four requests."""
 DETECTION_MESSAGES = 10
-"""How many of a topic's first messages are checked for being change events."""
+"""How many of a topic's first messages are checked for being change events, and for keys and headers."""
 GROUP_TIMEOUT = 10.0
 """Seconds for which a commit waits for the offsets of the consumer group."""
 TOMBSTONE = "a tombstone, which is a message without a value"
@@ -181,6 +181,9 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             self.gaps = [gap for topic in ranges for gap in topic.gaps]
             if not (self.options.initial_snapshot or self.options.topic in request.source_state):
                 return []
+        for topic in ranges:
+            if not (is_incremental and topic.end.topic in request.source_state):
+                self._metadata.report_omissions(await self._read_first_messages(topic, DETECTION_MESSAGES))
         shards = plan_shards(ranges, 1 if request.needs_order else int(request.hints.get("shards", 1)))
         if request.needs_schema and len(ranges) == 1 and sum(shard.weight for shard in shards) >= MIN_SAMPLED_OFFSETS:
             self.schema = infer_schema(await self._read_sample(ranges[0]))
@@ -193,6 +196,10 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         return (await decoder.decode(values)).records
 
     async def _read_first_values(self, topic: TopicRange, count: int) -> list[bytes]:
+        return [message.value() or b"" for message in await self._read_first_messages(topic, count)]
+
+    async def _read_first_messages(self, topic: TopicRange, count: int) -> "list[Message]":
+        """Read about `count` messages from the starts of all partitions, and return those that have a value."""
         if not any(topic.count_offsets().values()):
             return []
         share = count // len(topic.end.offsets) + 1
@@ -206,7 +213,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             messages: list[Message] = []
             while not reader.is_done and sum(map(len, messages)) < SAMPLE_BYTES:
                 messages += await reader.read_messages(share * len(ends), SAMPLE_BYTES)
-        return [value for message in messages if (value := message.value())]
+        return [message for message in messages if message.value()]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         request = context.request
@@ -223,8 +230,6 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             offsets = reader.offsets
             messages = await reader.read_messages(context.batch_records, context.batch_bytes)
             if reader.offsets != offsets:
-                if not (request.source_state or context.is_preview):
-                    self._metadata.report_omissions([message for message in messages[:100] if message.value()])
                 batch = await self._build_batch(messages, decoder, Batch(end.topic, [], position, None))
                 position = batch.end = replace(end, offsets=reader.offsets).to_json()
                 if batch.dropped and request.needs_order:
