@@ -4,7 +4,6 @@ Wine shows whether imports, paths, sockets, locks and open files work. It says n
 virus scanners or the console.
 """
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.interop import oracle
 from tests.interop.databases import Workshop
 from tests.interop.downloads import CACHE, run_program
 from tests.platforms import commands
@@ -101,10 +101,11 @@ class TestWindows:
 
     @pytest.mark.parametrize("source", ["postgresql", "mysql"])
     def test_a_migration(self, source: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+        """The sink has its table, because there is no pg_dump for Windows here."""
         workshop = Workshop(request, tmp_path)
-        run_check(
-            "server", SOURCE_URL=workshop.create_database(source), SINK_URL=workshop.create_database("postgresql")
-        )
+        sink = workshop.create_database("postgresql")
+        oracle.run_statement(sink, "CREATE TABLE orders (id bigint PRIMARY KEY, note text)")
+        run_check("server", SOURCE_URL=workshop.create_database(source), SINK_URL=sink)
 
-    def test_the_client(self, node: str) -> None:
-        run_check("client", NODE_URL=node, NODE_STATE=os.environ["XDG_STATE_HOME"])
+    def test_the_client(self, node: str, tmp_path: Path) -> None:
+        run_check("client", NODE_URL=node, COLLECT_TOKEN=(tmp_path / "data" / "api.token").read_text().strip())

@@ -112,7 +112,7 @@ def check_files() -> None:
     with duckdb.connect("copy.duckdb") as db:
         assert db.execute("SELECT id, note FROM orders ORDER BY id").fetchall() == ROWS
     printed = run_collect("copy", "-", "-", "--where", "id < 100", stdin=target.read_bytes())
-    assert sorted((row["id"], row["note"]) for row in map(json.loads, printed.splitlines())) == ROWS[:100]
+    assert sorted((int(row["id"]), row["note"]) for row in map(json.loads, printed.splitlines())) == ROWS[:100]
     assert "the source reads this file" in run_collect("copy", str(target), str(target), code=2)
     assert "東京.csv" in run_collect("copy", "東京.csv", "other.db", code=1)
 
@@ -211,7 +211,7 @@ def check_case() -> None:
     """Two values that differ only in case get two folders, or the copy fails."""
     Path("probe").touch()
     Path("in.csv").write_bytes(b"id,kind\n1,a\n2,A\n")
-    words = ("copy", "in.csv", "lake/", "--set", 'sink.partition_by=["kind"]')
+    words = ("copy", "in.csv", "lake/", "--set", 'sink.partition=["kind"]')
     if Path("PROBE").exists():
         assert "for the existing folder" in run_collect(*words, code=1)
     else:
@@ -220,7 +220,7 @@ def check_case() -> None:
 
 
 def check_server() -> None:
-    """A table goes to the empty database at SOURCE_URL, is migrated to the one at SINK_URL, and comes back."""
+    """A table goes to the empty database at SOURCE_URL, is migrated into that of SINK_URL, and comes back."""
     create_shop()
     source = os.environ["SOURCE_URL"]
     sink = os.environ["SINK_URL"]
@@ -231,11 +231,10 @@ def check_server() -> None:
 
 
 def check_client() -> None:
-    """The commands and the Python client control the node at NODE_URL."""
+    """The commands and the Python client control the node at NODE_URL, with COLLECT_TOKEN."""
     import collect_node
 
     url = os.environ["NODE_URL"]
-    os.environ["XDG_STATE_HOME"] = os.environ["NODE_STATE"]  # where the node has left its token
     task = {"name": "remote", "source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
     Path("task.json").write_text(json.dumps(task))
     run_collect("submit", "task.json", "--wait", "--url", url)
