@@ -114,7 +114,7 @@ def check_files() -> None:
     printed = run_collect("copy", "-", "-", "--where", "id < 100", stdin=target.read_bytes())
     assert sorted((int(row["id"]), row["note"]) for row in map(json.loads, printed.splitlines())) == ROWS[:100]
     assert "the source reads this file" in run_collect("copy", str(target), str(target), code=2)
-    assert "東京.csv" in run_collect("copy", "東京.csv", "other.db", code=1)
+    assert "東京.csv" in run_collect("copy", "東京.csv", "other.db", code=2)
 
 
 def check_diff() -> None:
