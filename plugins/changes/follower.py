@@ -289,7 +289,7 @@ class LogFollower:
         state.records += 1
         if old is not None and self._task.needs_old_rows and not isinstance(record, Rejected):
             record = {**record, OLD_ROW: old}
-        for load in self._list_targets(state):
+        for load in self._list_targets(table, state):
             batch = self._open.get((table, load))
             if batch is None or self._schemas[table][0] is not schema or self._is_out_of_order(batch):
                 batch = self._add_batch(table, load, [], schema)
@@ -323,8 +323,15 @@ class LogFollower:
         """A history keeps the order of the changes across tables."""
         return not self._task.mirrors and self._task.interleaves_tables and batch is not self._batches[-1]
 
-    def _list_targets(self, state: TableState) -> tuple[str, ...]:
-        """Return the loads that get the changes of a table. "" stands for the visible copy, and for a history."""
+    def _list_targets(self, table: str, state: TableState) -> tuple[str, ...]:
+        """Return the loads that get the changes of a table. "" stands for the visible copy, and for a history.
+
+        The rows of a load include the changes before its first page. Without a key, a reader of events would get these
+        rows twice.
+        """
+        load = self._loads.by_table.get(table) if self._task.publishes and state.ranges is None else None
+        if load is not None and load.keyless:
+            return ()
         if not (state.load and self._task.mirrors):
             return ("",) if state.live or state.load else ()
         return ("",) * state.live + (state.load,) * (state.ranges is not None)
@@ -361,7 +368,7 @@ class LogFollower:
     async def _truncate_table(self, name: str, state: TableState) -> None:
         if state.live and (problem := await self._explain_added_rows(name, truncates=True)):
             await self._stop_table(name, "stopped", problem)
-        for load in self._list_targets(state):
+        for load in self._list_targets(name, state):
             self._add_action(name, "truncate", load)
 
     async def _complete_rows(self, batch: Batch) -> None:

@@ -205,8 +205,7 @@ class TableTransforms(TracedTransforms):
         several = self._plugins.binder.has_several_streams
         table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
-        has_partial_events = self._publishes and rows.change and rows.change.old_rows_remedy
-        if (self._mirrors or has_partial_events) and self._source_key and not key:
+        if (self._mirrors or self._publishes) and self._source_key and not key:
             remedy = "set key to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key

@@ -149,7 +149,7 @@ def test_the_changes_of_mysql_become_events_too(mariadb: str, kafka: str) -> Non
 
 
 def test_a_masked_primary_key_must_be_named_as_the_key(postgresql_logical: str, postgresql: str, kafka: str) -> None:
-    """Events without a key must have whole old rows, or no reader can tell which row they change."""
+    """The load of a table with a key overlaps with its changes, which only events with a key can bear."""
     setup = "CREATE TABLE cards (number text PRIMARY KEY, uses int)"
     setup += "; INSERT INTO cards VALUES ('1234-0001', 1), ('1234-0002', 2)"
     mask = '--set=streams.cards.transform=[{"plugin": "fields", "mask": {"number": "last4"}}]'
