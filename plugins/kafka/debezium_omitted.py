@@ -1,11 +1,11 @@
 """Remembers the large values of a table's rows, so that the placeholders of later events can be replaced."""
 
-import pickle
 import sqlite3
 
 from collect_node.plugin import Record
 from collect_node.plugin.changes import UNCHANGED
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.packing import ValueCodec
 from collect_node.plugin.values import to_json_value
 from plugins.kafka.debezium_decoder import ChangeEvent
 
@@ -17,6 +17,7 @@ class KnownValues:
     """
 
     def __init__(self) -> None:
+        self._codec = ValueCodec()
         self._database = sqlite3.connect("")
         self._database.execute("PRAGMA journal_mode = OFF")
         self._database.execute("CREATE TABLE known (key BLOB PRIMARY KEY, row BLOB)")
@@ -30,10 +31,10 @@ class KnownValues:
         key = layout.schema.key
         if UNCHANGED in row and (earlier := row if event.operation == "u" else event.old_key):
             stored = self._database.execute("SELECT row FROM known WHERE key = ?", [_pack_key(earlier, key)]).fetchone()
-            known = pickle.loads(stored[0]) if stored else {}  # noqa: S301 -- only this object writes the file
+            known = self._codec.decode(stored[0]) if stored else {}
             fill_omitted_values(row, known)
         values = {name: row[name] for name in (*layout.placeholders, *layout.unmarked) if name in row}
-        self._database.execute("REPLACE INTO known VALUES (?, ?)", [_pack_key(row, key), pickle.dumps(values)])
+        self._database.execute("REPLACE INTO known VALUES (?, ?)", [_pack_key(row, key), self._codec.encode(values)])
 
     def close(self) -> None:
         self._database.close()
