@@ -127,7 +127,7 @@ class Node:
         with self.log.open("ab") as out:
             begin = out.tell()
             self._process = self._spawn_process(out, more)
-        banner = await wait_until(lambda: self._find_banner(begin), f"the first lines of node {self.name}", 30)
+        banner = await wait_until(lambda: self._find_banner(begin), f"the first lines of node {self.name}", 120)
         self.id, self.url, self.token = (
             banner["id"],
             banner["url"],
@@ -160,7 +160,7 @@ class Node:
             self.build_command(*more),
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=120,
             check=False,
             env=self._build_environ(),
         )

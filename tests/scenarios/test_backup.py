@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.security.keys import compute_boot_floor
-from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
 from tests.scenarios.test_disk import are_disks_equal
 
 pytestmark = pytest.mark.processes
@@ -84,10 +84,10 @@ async def test_a_backup_under_a_clock_that_is_behind_stops_and_then_rejoins(tmp_
     """The life after the backup had a boot far ahead of the clock: neither clock nor counter can know it.
 
     Members object for `gossip_to_dead` seconds, and believe the node afterwards (tests/gossip/test_boots.py). In the
-    profile `local` that time can be shorter than a start on a busy host.
+    other profiles that time can be shorter than a start on a busy host.
     """
     backup = tmp_path / "backup"
-    async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh:
+    async with Mesh(tmp_path, place=lambda _: NodeSetup(flags=("--profile", "wan"))) as mesh:
         restored, other, _ = mesh.nodes
         await _stop_node(restored)
         shutil.copytree(restored.data, backup)
