@@ -34,8 +34,8 @@ __all__ = ["bucket", "mysql", "postgres"]
 
 pytestmark = pytest.mark.processes
 
-PAGES_WITH_SERVERS = [page for page in GUIDES if "://" in "".join(read_node_configs(page))]
-"""Their parts of node.toml name servers."""
+PAGES_WITH_SERVERS = [page for page in GUIDES if re.search(r'"(?!https)\w+://', "".join(read_node_configs(page)))]
+"""Their parts of node.toml name servers that a node connects to when it starts."""
 CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=node -keyout node.key -out node.crt"
 
 
