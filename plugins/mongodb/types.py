@@ -26,6 +26,7 @@ from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_typ
 from collect_node.plugin.evolution import MAX_FIELDS, TYPED_COLUMNS, describe_null_text, transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
+from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
 
 NATIVE = ("mongodb", "bson")
@@ -219,6 +220,8 @@ class DocumentEncoder:
             case BsonText() | BsonObject():
                 return self._encode_value(name, value.original)
             case JsonText():
+                if count_duplicate_keys([value]):
+                    self.changed[name, DUPLICATE_KEY] += 1
                 return self._encode_value(name, to_json_value(value))
             case dict():
                 return {key: self._encode_value(name, item) for key, item in value.items()}

@@ -13,7 +13,6 @@
     server       deadlines and keepalive for the connections to servers
     declarations looks up a declaration, such as `numeric(10,2)`, in the type table of a dialect
     coercion     finds values that a column would change without an error
-    duplicate_keys   finds JSON objects that repeat a key
     values       turns values of databases into JSON values
     text_rows    holds rows undecoded, in the text format of COPY
     arrow_pages  turns pages of rows into Arrow tables

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin import Field
+from plugins.duplicate_keys import has_duplicate_keys
 from plugins.sql.database import Database
-from plugins.sql.duplicate_keys import has_duplicate_keys
 
 _OFFSET = re.compile(r":\d\d(\.\d*)? ?[+-][0:]*[1-9][\d:]*\s*$")
 

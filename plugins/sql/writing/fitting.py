@@ -32,9 +32,9 @@ from collect_node.plugin.context import SITE
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
 from collect_node.plugin.values import to_json_value
+from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
-from plugins.sql.duplicate_keys import count_duplicate_keys
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.tables.sites import SITE_TYPES
@@ -190,7 +190,7 @@ class TableFitter(SinkPart):
             if fitted.table is not None and field.name in fitted.table.column_names:
                 values = fitted.table[field.name].to_pylist()
             if count := count_duplicate_keys(values):
-                fitted.changed[field.name, "a JSON object that repeats a key kept only its last value"] += count
+                fitted.changed[field.name, DUPLICATE_KEY] += count
 
     async def _restrict_site_fields(
         self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]

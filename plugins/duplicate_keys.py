@@ -6,6 +6,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
+"""The reason with which a sink counts such a value as changed."""
+
 
 class _DuplicateKey(Exception):
     pass
