@@ -97,7 +97,9 @@ class RowReader:
                 path = []
                 inner = column
                 while inner.field_id != field_id:
-                    assert isinstance(inner.field_type, iceberg.StructType), "an equality delete names a part of a list"
+                    if not isinstance(inner.field_type, iceberg.StructType):
+                        problem = f"an equality delete names a part of the list or map {inner.name}"
+                        raise Permanent(f"{problem}, which is not supported; compact the table", code="table")
                     [inner] = inner.field_type.fields
                     path.append(inner.name)
                 return column.model_copy(update={"required": False}), path

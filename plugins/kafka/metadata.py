@@ -41,8 +41,9 @@ class MetadataFields:
         }
         for name, is_present in present.items():
             if is_present and name not in self._fields.values():
+                plural = "keys" if name == "key" else name
                 self._context.warn(
-                    f"the property {name} of the messages is not copied; to keep it in a field, set "
+                    f"the {plural} of the messages are not copied; to keep them in a field, set "
                     f'metadata._{name} = "{name}" in the source. Only a first or full run says this'
                 )
 

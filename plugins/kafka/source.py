@@ -22,7 +22,6 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
-    Record,
     Retryable,
     Schema,
     ShardPlan,
@@ -181,19 +180,24 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             self.gaps = [gap for topic in ranges for gap in topic.gaps]
             if not (self.options.initial_snapshot or self.options.topic in request.source_state):
                 return []
-        for topic in ranges:
-            if not (is_incremental and topic.end.topic in request.source_state):
-                self._metadata.report_omissions(await self._read_first_messages(topic, DETECTION_MESSAGES))
         shards = plan_shards(ranges, 1 if request.needs_order else int(request.hints.get("shards", 1)))
-        if request.needs_schema and len(ranges) == 1 and sum(shard.weight for shard in shards) >= MIN_SAMPLED_OFFSETS:
-            self.schema = infer_schema(await self._read_sample(ranges[0]))
+        offsets = sum(shard.weight for shard in shards)
+        infers_types = request.needs_schema and len(ranges) == 1 and offsets >= MIN_SAMPLED_OFFSETS
+        for topic in ranges:
+            is_new = not (is_incremental and topic.end.topic in request.source_state)
+            if is_new or infers_types:
+                await self._inspect_first_messages(topic, is_new=is_new, infers_types=infers_types)
         return shards
 
-    async def _read_sample(self, topic: TopicRange) -> Sequence[Record]:
-        """Read the first messages of each partition."""
-        values = await self._read_first_values(topic, SAMPLE_MESSAGES)
-        decoder = MessageDecoder(self.options.format, Schema(), accepts_columns=False)
-        return (await decoder.decode(values)).records
+    async def _inspect_first_messages(self, topic: TopicRange, *, is_new: bool, infers_types: bool) -> None:
+        """Read one sample, to name what the copy of a new topic leaves out, and to infer `schema`."""
+        sample = await self._read_first_messages(topic, SAMPLE_MESSAGES if infers_types else DETECTION_MESSAGES)
+        if is_new:
+            self._metadata.report_omissions(sample)
+        if infers_types:
+            decoder = MessageDecoder(self.options.format, Schema(), accepts_columns=False)
+            decoded = await decoder.decode([message.value() or b"" for message in sample])
+            self.schema = infer_schema(decoded.records)
 
     async def _read_first_values(self, topic: TopicRange, count: int) -> list[bytes]:
         return [message.value() or b"" for message in await self._read_first_messages(topic, count)]
