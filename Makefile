@@ -1,4 +1,4 @@
-# `make help` lists the everyday targets, docs/developing.md the others.
+# `make help` lists the everyday targets, docs/internals/developing.md the others.
 .DEFAULT_GOAL := help
 PYTHON ?= python3
 VENV := .venv
@@ -37,7 +37,7 @@ help:
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
-	@echo "The other targets are in docs/developing.md."
+	@echo "The other targets are in docs/internals/developing.md."
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs

@@ -153,15 +153,15 @@ nav:
           - Options of a site: site-options.md
           - OpenID Connect: sign-in.md
   - Internals:
-      - Architecture: architecture.md
-      - Developing: developing.md
+      - Architecture: internals/architecture.md
+      - Developing: internals/developing.md
       - Contributing: repository/CONTRIBUTING.md
-      - Releasing: releasing.md
+      - Releasing: internals/releasing.md
       - Measurements:
-          - Performance: performance.md
-          - Scheduling and limits: scheduling-figures.md
-          - Failover: failover.md
-          - Membership: membership.md
-          - Regions: regions.md
-          - Soak test: soak.md
-          - Mutation tests: mutants.md
+          - Performance: internals/performance.md
+          - Scheduling and limits: internals/scheduling-figures.md
+          - Failover: internals/failover.md
+          - Membership: internals/membership.md
+          - Regions: internals/regions.md
+          - Soak test: internals/soak.md
+          - Mutation tests: internals/mutants.md

@@ -13,7 +13,7 @@ from gossip.messages import Ack, Dead, Nack, Ping, PingRequest, Suspect
 MAX_PING_RETRIES = 4
 """Pings after the probe timeout. A single ping may be lost, and every false suspicion is gossip for the whole
 mesh. With one ping, a thousand members that lose a quarter of their messages raise more suspicions than gossip can
-carry (docs/membership.md).
+carry (docs/internals/membership.md).
 """
 MAX_RELAYS = 1024
 """Probes on behalf of others that may run at once (memberlist's handler queue)."""

@@ -3,7 +3,8 @@
 Tasks are submitted in rounds over HTTP, all ended ones are archived as they would be (profile `local`: three seconds
 after a slot falls quiet), and after each round the nodes are measured. `--plot FILE` draws the table as SVG.
 
-`docs/soak.md` has 2,000,000 tasks through three nodes: 152 MB of memory, at most 60 MB of log, 50 MB of archive.
+`docs/internals/soak.md` has 2,000,000 tasks through three nodes: 152 MB of memory, at most 60 MB of log,
+50 MB of archive.
 """
 
 import argparse

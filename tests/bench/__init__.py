@@ -1,4 +1,4 @@
-"""How fast nodes are. docs/performance.md explains the figures.
+"""How fast nodes are. docs/internals/performance.md explains the figures.
 
 __main__   `make bench`: prints counts, ratios and rates, and holds the first two against limits.toml
 counts     calls, syncs, bytes and messages, which are the same on every machine

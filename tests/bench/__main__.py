@@ -31,10 +31,10 @@ BENCHMARKS = {
     "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
     "metrics": "how much throughput the metrics cost",
     "migrate": "`collect migrate` against pgloader and pgcopydb, and its pause at the cut-over",
-    "movers": "twelve copy jobs against DuckDB, dlt and Sling; writes docs/performance.md",
+    "movers": "twelve copy jobs against DuckDB, dlt and Sling; writes docs/internals/performance.md",
     "page": "how fast the web page loads with a million tasks",
-    "peers": "the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md",
-    "plugins": "speed and memory of each source and sink; writes docs/performance.md",
+    "peers": "the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/internals/performance.md",
+    "plugins": "speed and memory of each source and sink; writes docs/internals/performance.md",
     "rate-limits": "the request rate at a target when nodes share a rate limit, under faults",
     "scheduling": "placement and start times that learn from past runs, against plain rules",
     "site-deletes": "a large delete through a site, against the insert of the same rows",
@@ -43,7 +43,7 @@ BENCHMARKS = {
     "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
     "tenants": "what a token costs, and how tenants share three nodes",
     "warming": "how long a small run of a real tap takes, with and without preparation",
-    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and docs/performance.md",
+    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and performance.md",
 }
 """The modules of this folder that are programs of their own."""
 LOADS: dict[str, dict[str, Any]] = {

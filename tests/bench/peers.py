@@ -1,4 +1,4 @@
-"""Compares nodes with other task queues in about five minutes, and writes table and plot of docs/performance.md."""
+"""Compares nodes with other task queues in about five minutes, and updates docs/internals/performance.md."""
 
 import argparse
 import asyncio
@@ -17,7 +17,7 @@ from tests.bench import rates
 from tests.ports import reserve_ports
 from tests.servers import find_program, run_redis, run_server
 
-PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
+PAGE = Path(__file__).parents[2] / "docs" / "internals" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- make bench ONLY=peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
 CLIENTS = 64
 ROUNDS = 2

@@ -24,7 +24,12 @@ TUTORIALS = [
 """Pages that a reader follows from top to bottom, in one terminal."""
 GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in TUTORIALS for name in names)]
 """Pages from which a reader takes single examples."""
-INSTALL_PAGES = [DOCS / "releasing.md", DOCS / "install.md", DOCS / "writing-plugins.md", PLUGIN / "README.md"]
+INSTALL_PAGES = [
+    DOCS / "internals" / "releasing.md",
+    DOCS / "install.md",
+    DOCS / "writing-plugins.md",
+    PLUGIN / "README.md",
+]
 """Their commands install packages. `make install-test` runs them."""
 
 BLOCK = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$|(?<=\n\n)(?!    !\[)((?:    [^\n]*\n)+)", re.DOTALL | re.MULTILINE)

@@ -1,6 +1,7 @@
 """Measure the speed and the traffic of the production membership state machine.
 
-`python -m tests.sim.membership --n 3 10 100 1000 --loss 0 5 25 --seeds 20` prints the table in `docs/membership.md`.
+`python -m tests.sim.membership --n 3 10 100 1000 --loss 0 5 25 --seeds 20` prints the table in
+`docs/internals/membership.md`.
 Each value is the median over the seeds, unless its heading says otherwise. It runs on one core; n = 1000 takes some
 minutes per seed.
 """

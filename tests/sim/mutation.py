@@ -12,7 +12,7 @@ from tests.sim.mutants import CATALOGUE
 from tests.sim.patching import apply_patches
 from tests.sim.run import get_forkserver, simulate_world, tune_process
 
-PAGE = Path(__file__).parents[2] / "docs" / "mutants.md"
+PAGE = Path(__file__).parents[2] / "docs" / "internals" / "mutants.md"
 ROUNDS = (4, 20, 120, 620)
 """All mutants get the seeds up to each of these before any gets more."""
 MIN_DETECTED_SHARE = 28 / 30

@@ -1,4 +1,4 @@
-"""The figures of membership in small: no worse than what is known of the protocol (docs/membership.md)."""
+"""The figures of membership in small: no worse than what is known of the protocol (docs/internals/membership.md)."""
 
 from statistics import median
 

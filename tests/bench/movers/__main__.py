@@ -1,6 +1,6 @@
 """`make bench ONLY=movers`: copies a table with a node, DuckDB, dlt and Sling, and checks each copy.
 
-Without options it runs everything, and writes the chart and the tables of docs/performance.md.
+Without options it runs everything, and writes the chart and the tables of docs/internals/performance.md.
 It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL and MariaDB.
 """
 
@@ -58,14 +58,16 @@ def compare_memory(flags: argparse.Namespace, *, write: bool) -> bool:
         return False
     pairs = list(zip(*sizes, strict=True))
     if write:
-        report.replace_block(ROOT / "docs" / "performance.md", "movers, memory", report.render_memory_table(pairs))
+        report.replace_block(
+            ROOT / "docs" / "internals" / "performance.md", "movers, memory", report.render_memory_table(pairs)
+        )
     return check_limits(report.list_memory_limits(pairs))
 
 
 def compare_transforms(flags: argparse.Namespace) -> bool:
     limit, table = asyncio.run(transforming.compare_transforms(flags.environment, flags.rounds))
     print(f"\n{table}")
-    report.replace_block(ROOT / "docs" / "performance.md", "movers, transforms", table)
+    report.replace_block(ROOT / "docs" / "internals" / "performance.md", "movers, transforms", table)
     return check_limits([limit])
 
 

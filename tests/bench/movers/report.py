@@ -150,10 +150,10 @@ def render_chart(results: Results) -> str:
 
 
 def write_comparison(results: Results, copy_wal: float, summary: str) -> None:
-    (ROOT / "docs" / "movers.svg").write_text(render_chart(results))
+    (ROOT / "docs" / "internals" / "movers.svg").write_text(render_chart(results))
     image = "![CPU time for a row in twelve jobs: collect-node, DuckDB, dlt and Sling](movers.svg)"
     table = render_table(results, copy_wal)
-    replace_block(ROOT / "docs" / "performance.md", "movers", f"{summary}\n\n{image}\n\n{table}")
+    replace_block(ROOT / "docs" / "internals" / "performance.md", "movers", f"{summary}\n\n{image}\n\n{table}")
 
 
 def replace_block(page: Path, name: str, text: str) -> None:

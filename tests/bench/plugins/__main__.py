@@ -1,4 +1,4 @@
-"""`make bench ONLY=plugins`: measures all sources and sinks, and writes docs/performance.md. It takes some
+"""`make bench ONLY=plugins`: measures all sources and sinks, and writes docs/internals/performance.md. It takes some
 minutes.
 
 `python -m tests.bench.plugins SYSTEM [ROW]` measures one system, such as `files`, and prints the rows of the tables.
@@ -22,7 +22,7 @@ from node.tuning import tune_interpreter
 from tests.bench.plugins.cases import SYSTEMS, Case, make_flights
 from tests.bench.plugins.worker import InProcessWorker, PreloadedSource
 
-PAGE = Path(__file__).parents[3] / "docs" / "performance.md"
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "performance.md"
 ROUNDS = 3
 HEAD = "| {} | node | plain loop | ratio | memory |\n|---|---|---|---|---|\n"
 TITLE = "## Sources and sinks\n"

@@ -2,5 +2,5 @@
 
 jobs    creates the data of each job, and has its two commands and the comparison of a copy with its source
 lab     the servers, a link with a long round trip, and the meter for one command
-report  the limits, and the tables of README.md and docs/performance.md
+report  the limits, and the tables of README.md and docs/internals/performance.md
 """

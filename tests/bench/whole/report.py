@@ -56,9 +56,9 @@ def write_pages(results: Mapping[str, Result], machine: str) -> None:
         f"| {result.ratio:.1f} | {result.ours.megabytes} MB |"
         for name, result in results.items()
     ]
-    replace_block(ROOT / "docs" / "performance.md", "whole", "\n".join([summary, "", *lines]))
-    (ROOT / "docs" / "whole.svg").write_text(render_chart(results))
-    image = "![Seconds for each job: collect copy against DuckDB, pg_dump and pgloader](docs/whole.svg)"
+    replace_block(ROOT / "docs" / "internals" / "performance.md", "whole", "\n".join([summary, "", *lines]))
+    (ROOT / "docs" / "internals" / "whole.svg").write_text(render_chart(results))
+    image = "![Seconds for each job: collect copy against DuckDB, pg_dump and pgloader](docs/internals/whole.svg)"
     replace_block(ROOT / "README.md", "whole", f"{summary}\n{image}")
 
 
