@@ -48,7 +48,6 @@ nav:
   - Get started:
       - Overview: index.md
       - Installation: install.md
-      - Copy with one command: copy.md
       - Tutorial: tutorial.md
       - Concepts: concepts.md
       - What it cannot do: alternatives.md
@@ -69,6 +68,7 @@ nav:
           - Airflow and dbt: guides/airflow-and-dbt.md
           - Query from a warehouse: guides/warehouses.md
       - Topics:
+          - Copy with one command: copy.md
           - Connections: connections.md
           - Cloud roles and secrets from commands: cloud-roles.md
           - Azure, GCS and SFTP: places.md
@@ -80,16 +80,14 @@ nav:
           - Scheduling: scheduling.md
           - Read here, write there: placement.md
           - Dependencies and steps: orchestration.md
-          - Large runs: large-runs.md
-          - Rate limits: rates.md
-          - Concurrency limits: concurrency.md
-          - Writing a plugin: writing-plugins.md
+          - Rate and concurrency limits: rates.md
       - Examples: repository/examples/README.md
       - Troubleshooting: troubleshooting.md
   - Reference:
       - Task file: task-file.md
       - Commands: commands.md
       - Python client: client.md
+      - Writing a plugin: writing-plugins.md
       - Types: types.md
       - Structure in a migration: migration-structure.md
       - Guarantees: guarantees.md
@@ -98,9 +96,12 @@ nav:
       - Sources, sinks and transforms:
           - Overview: plugins/README.md
           - SQL databases: plugins/sql.md
+          - Changes from PostgreSQL: plugins/postgresql-changes.md
+          - Changes from MySQL: plugins/mysql-changes.md
           - Other SQL databases: plugins/sqlalchemy.md
           - DuckDB: plugins/duckdb.md
           - REST APIs: plugins/http.md
+          - All file formats: plugins/files.md
           - CSV: plugins/csv.md
           - Parquet: plugins/parquet.md
           - Delta Lake: plugins/delta.md
@@ -113,6 +114,7 @@ nav:
           - Lines of text: plugins/lines.md
           - ClickHouse: plugins/clickhouse.md
           - MongoDB: plugins/mongodb.md
+          - Changes from MongoDB: plugins/mongodb-changes.md
           - Redis: plugins/redis.md
           - Read from Kafka: plugins/kafka.md
           - Write to Kafka: plugins/kafka-sink.md
@@ -154,12 +156,14 @@ nav:
           - OpenID Connect: sign-in.md
   - Internals:
       - Architecture: internals/architecture.md
+      - Heuristics: internals/heuristics.md
       - Developing: internals/developing.md
       - Contributing: repository/CONTRIBUTING.md
       - Releasing: internals/releasing.md
       - Measurements:
           - Performance: internals/performance.md
           - Scheduling and limits: internals/scheduling-figures.md
+          - Scalability: internals/scalability.md
           - Failover: internals/failover.md
           - Membership: internals/membership.md
           - Regions: internals/regions.md

@@ -1,8 +1,10 @@
 """`make docs`: writes node.example.toml and the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
-"commands", "node flags", "settings", "plugins", "capabilities", "stores", "types read", "types written", or a kind and
-a name of a plugin, such as "sink csv".
+"commands", "node flags", "settings", "plugins", "capabilities", "stores", "types read", "types written",
+"source files", "sink files", or a kind and a name of a plugin, such as "sink csv".
+
+Options that several plugins or commands share are printed once, and the others link to that place.
 """
 
 import functools
@@ -10,10 +12,12 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import EntryPoint
+from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 from unittest.mock import patch
 
 from collect_node.plugin.capabilities import SINK_CAPABILITIES
@@ -28,12 +32,13 @@ from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
 from plugins.option_decoding import build_schema
 from plugins.postgresql import types as postgresql_types
-from plugins.reference import OptionDoc, describe_tables
+from plugins.reference import OptionDoc, TableDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
 from plugins.sqlite import types as sqlite_types
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = sorted((ROOT / "docs").rglob("*.md"))
+DOCS = ROOT / "docs"
+PAGES = sorted(DOCS.rglob("*.md"))
 PART = re.compile(r"(<!-- generated: (?P<name>[\w -]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 EXPLAINED = (
     r"\A.*?(?=\*\*Commands\*\*)",
@@ -42,8 +47,43 @@ EXPLAINED = (
     r"\n\*\*Parameters\*\*:\n(?=\n+#|\n*\Z)",
 )
 """Parts of the generated help that docs/commands.md says once: the title, how to choose a node, the output."""
+TASK_FILTER = re.compile(r"^\* `--[^`]+`: Tasks\b.*\n", re.MULTILINE)
+"""The help of an option that selects tasks. docs/commands.md lists those that several commands share once."""
 STORE_TABLES = frozenset(STORE_OPTIONS.values())
 """The tables of options that all file plugins share. docs/places.md lists them once."""
+FILE_PLUGINS = {
+    "source": ("csv", "avro", "excel", "json", "jsonl", "lines", "parquet", "xml"),
+    "sink": ("csv", "jsonl", "parquet"),
+}
+"""The parts "source files" and "sink files" have the options that all of these have."""
+MIN_SHARED_OPTIONS = 4
+"""Fewer options are repeated, because that is easier to read than a link."""
+
+
+class Home(NamedTuple):
+    """A table of options to which other plugins link. `path`: its place in a task file. `link`: relative to docs/."""
+
+    part: str
+    path: str
+    title: str
+    link: str
+
+
+HOMES = (
+    Home("source files", "source", "all file sources", "plugins/files.md#reading-files"),
+    Home("sink files", "sink", "all file sinks", "plugins/files.md#writing-files"),
+    Home("source sql", "source", "the source `sql`", "plugins/sql.md#source"),
+    Home("sink sql", "sink", "the sink `sql`", "plugins/sql.md#sink"),
+    Home("source postgresql-changes", "source", "`postgresql-changes`", "plugins/postgresql-changes.md#options"),
+    Home("source http", "source", "the source `http`", "plugins/http.md#source"),
+    Home("source http", "source.auth", "`auth`", "plugins/http.md#sourceauth"),
+    Home("source http", "source.response_actions", "`response_actions`", "plugins/http.md#sourceresponse_actions"),
+    Home("sink delta", "sink", "the sink `delta`", "plugins/delta.md#sink"),
+    Home("source iceberg", "source.catalog", "`catalog`", "plugins/iceberg.md#sourcecatalog"),
+    Home("source kafka", "source", "the source `kafka`", "plugins/kafka.md#options"),
+    Home("source singer", "source", "the source `singer`", "plugins/programs.md#singer-taps"),
+)
+"""One of these links only to those before it, so that links never form a cycle."""
 
 
 def regenerate_page(page: str) -> str:
@@ -53,7 +93,7 @@ def regenerate_page(page: str) -> str:
 def render_part(name: str) -> str:
     match name.split():
         case ["task"]:
-            return "\n\n".join(_render_option_tables(build_schema(TaskFile), ""))
+            return _render_option_tables(name, list(describe_tables(build_schema(TaskFile), "")))
         case ["commands"]:
             return _render_commands()
         case ["node", "flags"]:
@@ -96,33 +136,85 @@ def _render_type_tables(*, reading: bool) -> str:
 # ---- schemas
 
 
-def _render_option_tables(shape: dict[str, Any], name: str) -> Iterator[str]:
-    """A table of the options of `shape`, then those of the tables in it. `name`: where it stands in a task."""
-    for path, meaning, options in describe_tables(shape, name):
-        if path.partition(".")[2] in STORE_TABLES:
+def _render_option_tables(part: str, tables: Sequence[TableDoc]) -> str:
+    """The first table of options, and then each nested one that is not printed elsewhere."""
+    page = _find_page(part)
+    links = {table.path: link for table in tables[1:] if (link := _find_equal_table(part, table))}
+    types = {path: f"[table]({_relate_link(link, page)})" for path, link in links.items()}
+    blocks = []
+    for table in tables:
+        if any(f"{table.path}.".startswith(f"{path}.") for path in links):
             continue
-        if path != name:
-            yield f"### `[{'[steps]' if path == 'steps' else path}]`\n\n{meaning}"
-        yield _render_options(options)
+        if table is not tables[0]:
+            blocks.append(f"### `[{'[steps]' if table.path == 'steps' else table.path}]`\n\n{table.meaning}")
+        blocks.extend(_render_own_options(part, table, types))
+    return "\n\n".join(blocks)
+
+
+def _render_own_options(part: str, table: TableDoc, types: Mapping[str, str]) -> Iterator[str]:
+    """The options that no home has, and a link for the others."""
+    candidates = [(home, _select_shared(table.options, _describe_home(home))) for home in _list_homes(part, table)]
+    home, shared = max(candidates, key=lambda candidate: len(candidate[1]), default=(None, []))
+    if home is None or len(shared) < MIN_SHARED_OPTIONS:
+        yield _render_options(table.options, types)
+        return
+    if own := [option for option in table.options if option not in shared]:
+        yield _render_options(own, types)
+    keys = ", ".join(f"`{option.key}`" + " (required)" * (option.default == "required") for option in shared)
+    yield f"These options are the same as for [{home.title}]({_relate_link(home.link, _find_page(part))}): {keys}."
+
+
+def _find_equal_table(part: str, table: TableDoc) -> str:
+    """The link to the place that has exactly these options, relative to docs/. Empty if there is none."""
+    if (key := table.path.rpartition(".")[2]) in STORE_TABLES:
+        return f"places.md#{key}"
+    for home in _list_homes(part, table):
+        options = _describe_home(home)
+        if len(options) == len(table.options) == len(_select_shared(table.options, options)):
+            return home.link
+    return ""
+
+
+def _list_homes(part: str, table: TableDoc) -> list[Home]:
+    return list(takewhile(lambda home: (home.part, home.path) != (part, table.path), HOMES))
+
+
+def _describe_home(home: Home) -> list[OptionDoc]:
+    return next(table.options for table in _describe_plugin_tables(*home.part.split()) if table.path == home.path)
+
+
+def _select_shared(options: Sequence[OptionDoc], others: Sequence[OptionDoc]) -> list[OptionDoc]:
+    """The `options` that `others` has too, with the same type, default, meaning and example."""
+    rows = {other._replace(table="") for other in others}
+    return [option for option in options if option._replace(table="") in rows]
+
+
+def _relate_link(link: str, page: Path) -> str:
+    file, _, anchor = link.partition("#")
+    if DOCS / file == page:
+        return f"#{anchor}"
+    return f"{os.path.relpath(DOCS / file, page.parent)}#{anchor}"
 
 
 def _render_store_tables() -> str:
-    shape = next(info.options for info in _describe_plugins() if (info.kind, info.name) == ("source", "csv"))
-    tables = (table for table in describe_tables(shape, "") if table.path in STORE_TABLES)
-    return "\n\n".join(f"### `{path}`\n\n{meaning}\n\n{_render_options(options)}" for path, meaning, options in tables)
+    tables = {table.path.removeprefix("source."): table for table in _describe_plugin_tables("source", "csv")}
+    return "\n\n".join(
+        f"### `{key}`\n\n{table.meaning}\n\n{_render_options(table.options, {})}"
+        for key, table in tables.items()
+        if key in STORE_TABLES
+    )
 
 
-def _render_options(options: Sequence[OptionDoc]) -> str:
+def _render_options(options: Sequence[OptionDoc], types: Mapping[str, str]) -> str:
+    """`types`: the text for the type of each nested table that is printed elsewhere, by its path."""
     for option in options:
         if not option.meaning:
             raise LookupError(f"describe {option.key!r} with `about`, or in the docstring of its table")
-    rows = [(f"`{option.key}`", _format_type(option), *option[2:5]) for option in options]
+    rows = [(f"`{option.key}`", types.get(option.table) or _format_type(option), *option[2:5]) for option in options]
     return _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
 
 
 def _format_type(option: OptionDoc) -> str:
-    if option.table and option.key in STORE_TABLES:
-        return f"[table](../places.md#{option.key})"
     return f"[table](#{option.table.replace('.', '')})" if option.table else option.type
 
 
@@ -161,7 +253,7 @@ def _describe_plugins() -> list[PluginInfo]:
 def _render_plugin_list() -> str:
     rows = [
         (
-            f"[`{info.name}`]({_find_plugin_page(info)})",
+            f"[`{info.name}`]({os.path.relpath(_find_page(f'{info.kind} {info.name}'), DOCS / 'plugins')})",
             info.kind,
             _format_names(info.modes),
             info.effect or "",
@@ -186,19 +278,37 @@ def _render_capabilities() -> str:
     return _render_table(("capability", "what it allows", "sinks"), rows)
 
 
-def _find_plugin_page(info: PluginInfo) -> str:
-    """The page that has the plugin's options, relative to docs/plugins."""
-    mark = f"<!-- generated: {info.kind} {info.name} -->"
+@functools.cache
+def _find_page(part: str) -> Path:
+    mark = f"<!-- generated: {part} -->"
     for page in PAGES:
-        if mark in page.read_text():
-            return os.path.relpath(page, ROOT / "docs" / "plugins")
-    raise LookupError(f"no page in docs/plugins has the line {mark}")
+        if mark in page.read_text(encoding="utf-8"):
+            return page
+    raise LookupError(f"no page in docs/ has the line {mark}")
+
+
+def _describe_plugin(role: str, name: str) -> PluginInfo:
+    return next(info for info in _describe_plugins() if (info.kind, info.name) == (role, name))
+
+
+@functools.cache
+def _describe_plugin_tables(role: str, name: str) -> list[TableDoc]:
+    """The options of a plugin, then its nested tables. The name "files" gives what all file plugins share."""
+    if name != "files":
+        return list(describe_tables(_describe_plugin(role, name).options, role))
+    first, *nested = _describe_plugin_tables(role, FILE_PLUGINS[role][0])
+    options = first.options
+    for plugin in FILE_PLUGINS[role]:
+        options = _select_shared(options, _describe_plugin_tables(role, plugin)[0].options)
+    paths = {option.table for option in options}
+    return [first._replace(options=options), *(table for table in nested if table.path in paths)]
 
 
 def _render_plugin(role: str, name: str) -> str:
-    info = next(info for info in _describe_plugins() if (info.kind, info.name) == (role, name))
-    modes = [f"Modes: {_format_names(info.modes)}."] if info.modes else []
-    return "\n\n".join([*modes, *_render_option_tables(info.options, role)])
+    options = _render_option_tables(f"{role} {name}", _describe_plugin_tables(role, name))
+    if name != "files" and (modes := _describe_plugin(role, name).modes):
+        return f"Modes: {_format_names(modes)}.\n\n{options}"
+    return options
 
 
 def _format_names(names: Sequence[str]) -> str:
@@ -214,7 +324,22 @@ def _render_commands() -> str:
         text = build_app([]).generate_docs()
     for pattern in EXPLAINED:
         text = re.sub(pattern, "", text, flags=re.DOTALL)
-    return text
+    return _link_task_filters(text)
+
+
+def _link_task_filters(text: str) -> str:
+    """Move the filters that several commands have into a section before the first command."""
+    filters = [line for line, count in Counter(TASK_FILTER.findall(text)).items() if count > 1]
+    if not filters:
+        raise LookupError("no option of the commands matches TASK_FILTER")
+
+    def link_filters(lines: re.Match[str]) -> str:
+        names = ", ".join(re.findall(r"^\* (`[^`]+`)", lines[0], re.MULTILINE))
+        return f"* {names}: See [Selecting tasks](#selecting-tasks).\n"
+
+    text = re.sub(f"(?:{'|'.join(map(re.escape, filters))})+", link_filters, text)
+    commands, heading, rest = text.partition("## ")
+    return f"{commands}## Selecting tasks\n\n{''.join(filters)}\n{heading}{rest}"
 
 
 def _render_node_flags() -> str:

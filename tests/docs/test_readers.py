@@ -18,7 +18,7 @@ async def test_the_pages_of_a_manifest_are_followed(tmp_path: Path, monkeypatch:
     for number in range(16):
         await task.run([make_batch([{"id": number}])])
     assert "manifest" in json.loads((folder / "_manifest.json").read_text())["parts"][0]
-    (code,) = read_blocks(DOCS / "plugins/csv.md", "python")
+    (code,) = read_blocks(DOCS / "plugins/files.md", "python")
     names: dict[str, Any] = {"json": json, "folder": folder}
     exec(code, names)
     assert sorted(names["files"]) == task.list_files()
@@ -27,7 +27,7 @@ async def test_the_pages_of_a_manifest_are_followed(tmp_path: Path, monkeypatch:
 def test_the_publication_has_a_column_list_and_a_row_filter(postgresql_logical: str) -> None:
     shop = ScratchDatabase(postgresql_logical)
     shop.run("CREATE TABLE customers (id int PRIMARY KEY, name text, card text)", "CREATE TABLE orders (shop text)")
-    shop.run(*read_blocks(DOCS / "changes.md", "sql"))
+    shop.run(*read_blocks(DOCS / "plugins/postgresql-changes.md", "sql"))
     tables = shop.fetch_rows("SELECT attnames::text, rowfilter FROM pg_publication_tables ORDER BY tablename")
     assert [tuple(row.values()) for row in tables] == [("{id,name}", None), ("{shop}", "(shop = 'north'::text)")]
 

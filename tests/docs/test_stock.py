@@ -16,16 +16,16 @@ BLOCKS = {
     ("airflow-and-dbt.md", "sh orchestrator"): 3,  # the same tools and examples: make orchestrators
     ("airflow-and-dbt.md", "toml orchestrator"): 1,  # the step of orchestration.md
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
-    ("changes.md", "sql"): 1,  # test_readers.py
     ("client.md", "python"): 3,  # test_client.py
     ("connections.md", "sh connections"): 6,  # test_connections.py
     ("connections.md", "toml connections"): 1,  # test_connections.py
-    ("csv.md", "python"): 1,  # test_readers.py
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
+    ("files.md", "python"): 1,  # test_readers.py
     ("http.md", "toml part"): 6,  # test_tasks.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
+    ("postgresql-changes.md", "sql"): 1,  # test_readers.py
     ("programs.md", "python"): 1,  # test_tasks.py
     ("python.md", "python"): 1,  # test_tasks.py
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py

@@ -1,4 +1,6 @@
-"""`make sim-limits`: the tables of docs/limits.md. Times are CPU time, without sockets, encryption and disks.
+"""`make sim-limits`: the tables of docs/internals/scalability.md.
+
+Times are CPU time, without sockets, encryption and disks.
 
 All nodes of the gossip are real. Of the cores only one is: its peers are members that agree with it at once.
 """
