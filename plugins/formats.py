@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, SortKey, get_domain, is_null_marker, to_sort_key
+from collect_node.plugin.times import EPOCH_DAY
 
 COMMA = "1.234,5"
 POINT = "1,234.5"
@@ -47,7 +48,6 @@ MAX_LAYOUT_LENGTH = 200
 """Characters of a layout. The node checks it when a task is submitted."""
 _COMMA = re.compile(r"[+-]?(?:\d{1,3}(?:[. '\u00a0\u202f]\d{3})+|\d+)(?:,\d+)?", re.ASCII)
 _POINT = re.compile(r"[+-]?(?:\d{1,3}(?:,\d{3})+|\d+)(?:\.\d+)?", re.ASCII)
-_EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 _MAX_SAMPLE_SIZE = 1000
 
 
@@ -175,7 +175,7 @@ def _count_epoch_days(year: str, month: str, day: str) -> int | None:
         full_year += 1900 if year >= "69" else 2000
     month_number = int(month) if month.isdigit() else _MONTHS.get(month[:3].lower(), 0)
     try:
-        return date(full_year, month_number, int(day)).toordinal() - _EPOCH_ORDINAL
+        return date(full_year, month_number, int(day)).toordinal() - EPOCH_DAY
     except ValueError:
         return None
 

@@ -8,10 +8,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Type
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
-from collect_node.plugin.values import to_json_value
+from collect_node.plugin.values import JSON_CLASSES, to_json_value
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
-_PLAIN_CLASSES = {str, int, bool, type(None)}
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 
 
@@ -37,7 +36,7 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
 
 
 def _are_json_values(values: Sequence[Any], declared: Type) -> bool:
-    classes = set(map(type, values)) - _PLAIN_CLASSES
+    classes = set(map(type, values)) - JSON_CLASSES
     if classes in ({float}, {Decimal}):  # NaN is not equal to itself, and infinity minus infinity is NaN
         numbers = [value for value in values if type(value) in classes]
         return all(map(Decimal.is_finite, numbers)) if Decimal in classes else (total := sum(numbers)) - total == 0

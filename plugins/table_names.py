@@ -13,6 +13,8 @@ ALL_SCHEMAS = "*"
 """The value of the option `schema` with which the names of tables are qualified."""
 DEFAULT_SCHEMAS = ("public", "main")
 """Those of PostgreSQL and DuckDB."""
+INTERNAL_PREFIX = "_collect_"
+"""Begins the names of the tables and columns that sinks keep for themselves."""
 _QUALIFIED = re.compile(r'(?:"(?P<quoted>(?:[^"]|"")+)"|(?P<plain>[^."][^.]*))\.(?P<table>.+)', re.DOTALL)
 
 

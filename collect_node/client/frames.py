@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from collect_node.client.errors import InvalidInput
 from collect_node.plugin import arrow
 from collect_node.plugin.arrow_values import check_unique_names
+from collect_node.plugin.times import format_interval
 from collect_node.plugin.types import Type
 from collect_node.plugin.values import choose_decimal_type
 
@@ -113,7 +114,7 @@ def _convert_array(name: str, array: pa.Array | pa.ChunkedArray) -> TypedColumn 
     if pa.types.is_run_end_encoded(array.type):
         return _convert_array(name, pc.run_end_decode(array))
     if pa.types.is_interval(array.type):
-        texts = [value and _format_interval(*value) for value in array.to_pylist()]
+        texts = [value and format_interval(*value) for value in array.to_pylist()]
         return TypedColumn(Type("interval"), pa.array(texts, pa.string()))
     try:
         own = arrow.from_arrow_type(array.type)
@@ -142,10 +143,6 @@ def _cast_array(array: pa.Array, target: Type) -> pa.Array:
             array.storage.cast(arrow_type) if target.kind in ("json", "boolean") else _cast_array(array.storage, target)
         )
     return array.cast(arrow_type)
-
-
-def _format_interval(months: int, days: int, nanoseconds: int) -> str:
-    return f"P{months}M{days}DT{Decimal(nanoseconds).scaleb(-9).normalize():f}S"
 
 
 # ---- Polars

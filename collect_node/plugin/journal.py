@@ -26,7 +26,7 @@ from collect_node.plugin.runs import (
     require_current_run,
     require_position,
 )
-from collect_node.plugin.tables import OnDelete, choose_on_delete, merge_fields
+from collect_node.plugin.tables import STREAM_PLACEHOLDER, OnDelete, choose_on_delete, merge_fields
 from collect_node.plugin.types import Field
 
 Staged = TypeVar("Staged")
@@ -189,7 +189,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
             raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
         empties = publication is Publication.REPLACE and own.is_staged
-        changes = _take_staged_rows(own, shards, [table] if empties and "{stream}" not in table else [])
+        changes = _take_staged_rows(own, shards, [table] if empties and STREAM_PLACEHOLDER not in table else [])
         for change in changes:
             change.replaces = empties
             change.starts_over = empties and self._is_new_generation(run.generation)

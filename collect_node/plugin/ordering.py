@@ -37,6 +37,7 @@ from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from collect_node.plugin.exact_json import JsonText, from_json, parse_exact_number
+from collect_node.plugin.times import EPOCH
 from collect_node.plugin.values import to_json_value
 
 SortKey = tuple[int, Any]
@@ -54,7 +55,6 @@ MAX_NUMBER_LENGTH = 300
 MAX_CACHED_VALUES = 1 << 16
 """Distinct values that a predicate caches: the hours of seven years. More would only cost memory."""
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MIN_SECONDS = -62_135_596_800
 MAX_SECONDS = 253_402_300_799
 """Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""

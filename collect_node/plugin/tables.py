@@ -15,6 +15,8 @@ RESERVED_NAME = "the name is reserved, so it was stored as {}"
 """What the user is told after `rename_reserved_field`."""
 DELETED_AT = "_deleted_at"
 """The column in which `soft_delete` stores when a row was deleted."""
+STREAM_PLACEHOLDER = "{stream}"
+"""Stands for the name of the stream in an option."""
 OnDelete = Literal["keep", "delete", "soft_delete"]
 FoldCase = Callable[[str], str]
 

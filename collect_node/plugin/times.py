@@ -5,11 +5,13 @@ Years before 1 are counted as in ISO 8601: the year 0 is 1 BC.
 
 import datetime as dt
 import re
+from decimal import Decimal
 
 DAY = 86_400 * 10**9
 """Nanoseconds."""
 EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_EPOCH_DAY = EPOCH.toordinal()
+NAIVE_EPOCH = EPOCH.replace(tzinfo=None)
+EPOCH_DAY = EPOCH.toordinal()
 _DAYS_IN_400_YEARS = 146_097
 """The Gregorian calendar repeats after this many days."""
 _CLOCK = r"(\d+):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,9})0*)?)?"
@@ -24,7 +26,7 @@ def parse_instant(text: str) -> int:
         raise ValueError("it is not a date or time in ISO 8601")
     year, month, day, *clock, sign, hours, minutes = match.groups()
     cycles, rest = divmod(int(year) - 1, 400)
-    days = dt.date(rest + 1, int(month), int(day)).toordinal() + cycles * _DAYS_IN_400_YEARS - _EPOCH_DAY
+    days = dt.date(rest + 1, int(month), int(day)).toordinal() + cycles * _DAYS_IN_400_YEARS - EPOCH_DAY
     offset = _count_nanoseconds(hours, minutes, None, None)
     return days * DAY + _count_nanoseconds(*clock) + (offset if sign == "-" else -offset)
 
@@ -44,7 +46,7 @@ def _count_nanoseconds(hours: str | None, minutes: str | None, seconds: str | No
 
 def format_date(days: int) -> str:
     """Format days since 1970."""
-    cycles, rest = divmod(days + _EPOCH_DAY - 1, _DAYS_IN_400_YEARS)
+    cycles, rest = divmod(days + EPOCH_DAY - 1, _DAYS_IN_400_YEARS)
     day = dt.date.fromordinal(rest + 1)
     year = day.year + 400 * cycles
     return f"{'-' if year < 0 else ''}{abs(year):04}-{day:%m-%d}"
@@ -61,6 +63,11 @@ def format_clock(nanoseconds: int) -> str:
     seconds, fraction = divmod(abs(nanoseconds), 10**9)
     text = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{fraction:09}"
     return f"{'-' if nanoseconds < 0 else ''}{text.rstrip('0').rstrip('.')}"
+
+
+def format_interval(months: int, days: int, nanoseconds: int) -> str:
+    """Format the three parts of an interval as an ISO 8601 duration, such as `P1M2DT0.5S`."""
+    return f"P{months}M{days}DT{Decimal(nanoseconds).scaleb(-9).normalize():f}S"
 
 
 def count_nanoseconds(value: dt.date | dt.time | dt.timedelta) -> int:

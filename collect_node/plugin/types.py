@@ -50,6 +50,8 @@ TIMED_KINDS = ("time", "datetime", "timestamp", "duration")
 NESTED_KINDS = ("list", "struct", "map")
 MAX_PRECISION = 1000
 """Digits of a decimal. No supported system declares more."""
+MAX_COMMON_PRECISION = 38
+"""Digits of the widest decimal that all common systems have, such as DuckDB, Spark and Trino."""
 TYPE_WORDS = (
     "boolean, integer, int8 to int64, uint8 to uint64, number, float32, float64, decimal(p,s), text, text(n), binary, "
     "date, time, datetime, timestamp, duration, interval, uuid, json, list<T>, struct<name: T>, map<K, V>"

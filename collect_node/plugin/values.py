@@ -33,8 +33,6 @@ BOOLEAN_WORDS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1", "on"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0", "off"), False),
 }
-MAX_INFERRED_DIGITS = 38
-"""The highest precision of an inferred decimal: the most that all common systems have."""
 
 _NUMBER = re.compile(r"[+-]?((0|[1-9]\d*)(\.\d*)?|\.\d+)([eE][+-]?\d{1,4})?", re.ASCII)
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
@@ -42,7 +40,8 @@ _CODE = re.compile(r"\s*(\+\d+|[+-]?\d+[eE]\d+)\s*", re.ASCII)
 _NOT_FINITE = re.compile(r"nan|[+-]?inf(inity)?", re.IGNORECASE)
 _PLAIN_INSTANT = re.compile(r"\d{4}-\d\d-\d\d(?:[T ](?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?Z?)?", re.ASCII)
 _EXACT = Context(prec=MAX_PREC)
-_JSON_CLASSES = {str, int, bool, type(None)}
+JSON_CLASSES = {str, int, bool, type(None)}
+"""A value of one of these classes is its own JSON form."""
 _TYPE_BY_CLASS: dict[type, Type] = {
     bool: types.BOOLEAN,
     str: types.TEXT,
@@ -57,7 +56,7 @@ _TYPE_BY_CLASS: dict[type, Type] = {
 
 def to_json_value(value: Any) -> Any:
     """Return the JSON form of a value, at any depth. Raises ValueError for a class that has none."""
-    if type(value) in _JSON_CLASSES:
+    if type(value) in JSON_CLASSES:
         return value
     match value:
         case float():
@@ -433,8 +432,8 @@ def _infer_number_type(numbers: Sequence[Any]) -> Type:
 
 def choose_decimal_type(digits: int, scale: int) -> Type:
     """Choose the type for numbers that need this many digits, with room for larger ones."""
-    roomy = max(digits, min(scale + 19, MAX_INFERRED_DIGITS))  # any int64 fits before the point
-    return Type("decimal", roomy, scale) if digits <= MAX_INFERRED_DIGITS else types.DECIMAL
+    roomy = max(digits, min(scale + 19, types.MAX_COMMON_PRECISION))  # any int64 fits before the point
+    return Type("decimal", roomy, scale) if digits <= types.MAX_COMMON_PRECISION else types.DECIMAL
 
 
 def widen_for_values(current: Type, values: Sequence[Any]) -> Type:

@@ -11,6 +11,7 @@ FAILED = 1
 USAGE = 2
 PARTLY = 3
 UNREACHABLE = 4
+INTERRUPTED = 130
 
 
 class CommandError(Exception):

@@ -31,6 +31,8 @@ from plugins.files.stores.schemes import STORE_OPTIONS
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
 MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/mysql.sock")  # noqa: S108 -- as above
+MAX_PROMPTS = 3
+"""How often a command asks for a password."""
 
 _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+._-]*)://(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<server>[^/?#@]*)"

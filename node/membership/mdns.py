@@ -23,12 +23,11 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from collect_node.plugin.hosts import is_loopback
 from gossip.identity import NodeId
-from node.address import BadAddress, split_address
+from node.address import LOOPBACK, BadAddress, split_address
 from node.logs import get_logger
 from node.membership.seeds import ProposeAddresses
 
 SERVICE = "_collect-node._tcp.local."
-LOOPBACK = "127.0.0.1"
 MAX_CANDIDATES = 256
 MAX_WAITING = 1024
 MAX_LOOKUPS = 64

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-MIN_LATE_SECONDS = 0.05  # seconds
-LATE_SHARE = 0.1  # of the delay
+from gossip.swim import LATE_SHARE, MIN_LATE_SECONDS
+
 GRACE = 0.05  # seconds
 
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
 from node.systems import load_systems
@@ -38,7 +39,7 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     objects = next((text for option in object_options if (text := _format_names(table.get(option), option))), "")
     if "connection" in table and (path := _format_names(table.get("path"), "place")):
         objects = objects or path.rpartition("/")[2]
-    if objects == "{stream}":
+    if objects == STREAM_PLACEHOLDER:
         objects = ""
     if not objects and (schema := _format_names(table.get("schema"), "schema")):
         objects = "all schemas" if schema == ALL_SCHEMAS else f"schema {schema}"

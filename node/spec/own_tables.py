@@ -5,13 +5,14 @@ import re
 from collections.abc import Callable
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import reads_all_schemas
 from node.spec.connections import extract_identity
 from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
-from node.spec.streams import PLACEHOLDER, fill_stream_name, get_stream_label
+from node.spec.streams import fill_stream_name, get_stream_label
 from node.systems import load_systems
 from plugins.registry import Registry
 from plugins.table_names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
@@ -44,8 +45,10 @@ def writes_into_source(
         everywhere = {"schema": ALL_SCHEMAS}
         places = [_locate_schema(table | everywhere, find_connection(table)) for table in (source, sink)]
         return places[0] == places[1]
-    read = source.get("table") or source.get("collection") or PLACEHOLDER
-    written = str(sink.get("table") or sink.get("collection")).replace(PLACEHOLDER, str(source.get("stream") or read))
+    read = source.get("table") or source.get("collection") or STREAM_PLACEHOLDER
+    written = str(sink.get("table") or sink.get("collection")).replace(
+        STREAM_PLACEHOLDER, str(source.get("stream") or read)
+    )
     source, read = _split_table(source, read)
     sink, written = _split_table(sink, written)
     if source.get("query") or written.lower() != read.lower():
@@ -57,7 +60,7 @@ def writes_into_source(
 def would_read_copies(source: PluginTable, sink: PluginTable) -> bool:
     """Check whether a source reads all schemas, and a sink in its database would fill one of them with the copies."""
     is_named_schema = sink.get("schema") not in (None, *DEFAULT_SCHEMAS)
-    return reads_all_schemas(source) and (sink.get("table") == PLACEHOLDER or is_named_schema)
+    return reads_all_schemas(source) and (sink.get("table") == STREAM_PLACEHOLDER or is_named_schema)
 
 
 def _split_table(table: PluginTable, name: str) -> tuple[PluginTable, str]:
@@ -76,16 +79,16 @@ def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | N
     """
     if would_read_copies(source, sink):
         return [(ALL_SCHEMAS, "", "")]
-    tables = [(source.get("schema"), source.get("table") or PLACEHOLDER)]
+    tables = [(source.get("schema"), source.get("table") or STREAM_PLACEHOLDER)]
     if query := source.get("query"):
         while _PARENTHESES.search(query):
             query = _PARENTHESES.sub(_unwrap_subquery, query)
         tables = [(schema or None, name) for schema, name in _QUERY_TABLE.findall(query)]
     namesakes = []
     for schema, name in tables:
-        written = str(sink["table"]).replace(PLACEHOLDER, source.get("stream") or name)
+        written = str(sink["table"]).replace(STREAM_PLACEHOLDER, source.get("stream") or name)
         if written.lower() == name.lower():
-            namesakes.append((schema, name.replace(PLACEHOLDER, ""), written.replace(PLACEHOLDER, "")))
+            namesakes.append((schema, name.replace(STREAM_PLACEHOLDER, ""), written.replace(STREAM_PLACEHOLDER, "")))
     return namesakes
 
 

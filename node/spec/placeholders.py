@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from node.spec.problems import SpecProblems, escape_pointer
 
 ADDRESS_OPTIONS = frozenset({
@@ -42,7 +43,8 @@ def _iter_placeholders(table: Mapping[str, Any], filled: Collection[str]) -> Ite
             yield from ((option, match[0]) for match in _REQUEST_VARIABLE.finditer(str(value)))
         elif option in ADDRESS_OPTIONS:
             for text in _iter_texts(value):
-                if placeholder := _find_placeholder(text.replace("{stream}", "_"), has_templates=option in filled):
+                rest = text.replace(STREAM_PLACEHOLDER, "_")
+                if placeholder := _find_placeholder(rest, has_templates=option in filled):
                     yield option, placeholder
 
 

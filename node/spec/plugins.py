@@ -43,8 +43,6 @@ from plugins.registry import Registry, UnknownPlugin
 
 MAX_CHECKED_FILES = 100
 """Files that a submit checks when a pattern matches many."""
-MAX_HINTS = 20
-"""Old spellings that are reported for one plugin."""
 MAX_LISTED = 10_000
 """Entries of a folder that a submit reads to find them."""
 MAX_PATH = 4096

@@ -6,13 +6,14 @@ from collections.abc import Mapping
 
 from collect_node.plugin import InvalidOption, SinkTraits, Source
 from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import find_url_table
 from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
-from node.spec.streams import PLACEHOLDER, get_stream_label, list_all_transforms, list_stream_filters
+from node.spec.streams import get_stream_label, list_all_transforms, list_stream_filters
 from node.systems import load_systems
 
 MAX_LABELS = 32
@@ -66,11 +67,15 @@ def check_site_queue(
     """Refuse a name with which a site could reach any queue of the server. Unlike a table, a queue has no owner."""
     wanted = list_stream_filters(spec.source, source)[0] if source else []
     is_listed = wanted and not any(pattern.startswith(("*", "?", "[")) for pattern in wanted)
-    fixed = ("{_site}", PLACEHOLDER) if is_listed or (source and get_stream_label(spec.source, source)) else "{_site}"
+    fixed = (
+        ("{_site}", STREAM_PLACEHOLDER)
+        if is_listed or (source and get_stream_label(spec.source, source))
+        else "{_site}"
+    )
     for option, name in _list_queue_names(table).items():
         if name == "" or (name.startswith("{") and not name.startswith(fixed)):
             message = "would let a site write to any queue of the server"
-            remedy = f'add a prefix, such as "sites.{name or PLACEHOLDER}"'
+            remedy = f'add a prefix, such as "sites.{name or STREAM_PLACEHOLDER}"'
             problems.add(f"{pointer}/{option}", message, value=name or None, remedy=remedy)
 
 

@@ -2,6 +2,7 @@
 
 from collect_node.plugin import RoutesChanges, SinkTraits, Source, WritesFiles
 from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
 from node.spec import streams
@@ -56,7 +57,7 @@ def check_streams(
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
                 problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
             elif several and source.captures_changes and _mixes_mirrors(table, sink):
-                remedy = f'put {streams.PLACEHOLDER} into the name of its table, or keep a history with mode = "append"'
+                remedy = f'put {STREAM_PLACEHOLDER} into the name of its table, or keep a history with mode = "append"'
                 problems.add(
                     pointer, "would mirror several tables in one, so that each load deletes the others", remedy=remedy
                 )
@@ -142,7 +143,7 @@ def _check_unnamed_stream(
         if option not in sink.stream_options and streams.has_placeholder({option: table[option]}):
             reason = "all streams are collected as one" if combined else "the source does not name its stream"
             remedy = "remove combine_streams" if combined else 'set stream = "NAME" in [source]'
-            message = f"has {streams.PLACEHOLDER}, but {reason}"
+            message = f"has {STREAM_PLACEHOLDER}, but {reason}"
             problems.add(f"{pointer}/{escape_pointer(option)}", message, remedy=remedy)
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.plugin.context import SITE
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
@@ -28,7 +29,6 @@ from plugins.table_names import ALL_SCHEMAS, matches_name
 from state.facts import SinkSettings, StreamPlan
 
 REPEATED_ROWS = "each run appends all its rows again"
-PLACEHOLDER = "{stream}"
 MAX_PATH_NAME_BYTES = 200
 """Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
 _POSITION = "\0"
@@ -326,7 +326,7 @@ def _keep_schemas(spec: TaskSpec) -> TaskSpec:
     if spec.sites is not None or not reads_all_schemas(spec.source):
         return spec
     sinks = [
-        {"schema": ALL_SCHEMAS, **table} if table.get("table") == PLACEHOLDER and has_schemas(table) else table
+        {"schema": ALL_SCHEMAS, **table} if table.get("table") == STREAM_PLACEHOLDER and has_schemas(table) else table
         for table in spec.sink
     ]
     return replace(spec, sink=sinks)
@@ -373,7 +373,7 @@ def add_subfolder(table: PluginTable, registry: PluginRegistry) -> PluginTable:
     """Append `{stream}` to the path of a sink that `makes_subfolders`."""
     if not makes_subfolders(table, registry):
         return table
-    return {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"}
+    return {**table, "path": f"{table['path'].rstrip('/')}/{STREAM_PLACEHOLDER}"}
 
 
 def explain_shared_sink(table: PluginTable, registry: PluginRegistry) -> str:
@@ -381,7 +381,9 @@ def explain_shared_sink(table: PluginTable, registry: PluginRegistry) -> str:
     if has_placeholder(table) or registry.get_sink_traits(table).separates_streams or makes_subfolders(table, registry):
         return ""
     option = next((name for name in ("table", "collection", "path") if name in table), "")
-    return f"put {PLACEHOLDER} into {f'its option {option}' if option else 'one of its options'}, {COMBINE_REMEDY}"
+    return (
+        f"put {STREAM_PLACEHOLDER} into {f'its option {option}' if option else 'one of its options'}, {COMBINE_REMEDY}"
+    )
 
 
 def makes_subfolders(table: PluginTable, registry: PluginRegistry) -> bool:
@@ -423,7 +425,7 @@ def fill_stream_name(table: Mapping[str, Any], name: str) -> PluginTable:
 
 def name_stream_folder(sink: Mapping[str, Any], name: str) -> str:
     """Return the name of the folder in which a sink keeps a stream."""
-    return str(fill_stream_name({"plugin": sink["plugin"], "path": PLACEHOLDER}, name)["path"])
+    return str(fill_stream_name({"plugin": sink["plugin"], "path": STREAM_PLACEHOLDER}, name)["path"])
 
 
 def _fill_value(option: str, value: Any, name: str, mark: str) -> Any:
@@ -431,11 +433,11 @@ def _fill_value(option: str, value: Any, name: str, mark: str) -> Any:
         return fill_stream_name(value, name)
     if isinstance(value, list):
         return [_fill_value(option, item, name, mark) for item in value]
-    if not isinstance(value, str) or PLACEHOLDER not in value:
+    if not isinstance(value, str) or STREAM_PLACEHOLDER not in value:
         return value
     if _PATH_OPTION.fullmatch(option) or "/" in value:
         name = _escape_path_name(name, _UNSAFE_IN_URL if option.endswith("url") else _UNSAFE_IN_PATH).replace("%", mark)
-    return value.replace(PLACEHOLDER, name)
+    return value.replace(STREAM_PLACEHOLDER, name)
 
 
 def _escape_path_name(name: str, unsafe: re.Pattern[str]) -> str:

@@ -53,7 +53,7 @@ from collect_node.plugin.changes import (
     TableState,
     is_markable,
 )
-from collect_node.plugin.types import INT64, TEXT
+from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import (
     Alter,
@@ -85,8 +85,6 @@ POLL_SHARE = 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 COPY_CHECK_SECONDS = 10.0
 """How often the mirrors are checked for having been emptied, within the same share of the time."""
-MAX_COMMON_PRECISION = 38
-"""The digits of the widest decimal that every sink has."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"

@@ -10,7 +10,7 @@ from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Reje
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
 from plugins.changes.stops import StopsTables
-from plugins.table_names import matches_name
+from plugins.table_names import INTERNAL_PREFIX, matches_name
 
 
 class Change(NamedTuple):
@@ -143,7 +143,7 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
             return name == self.only_table
         options: Any = self.options
         wanted = not options.tables or _matches_any(name, options.tables)
-        return wanted and not _matches_any(name, options.exclude) and not name.startswith("_collect_")
+        return wanted and not _matches_any(name, options.exclude) and not name.startswith(INTERNAL_PREFIX)
 
     def explain_refused_tables(self, problems: Mapping[str, str], kind: str = "table") -> list[str]:
         """Return the sentences with which a new task is refused. `problems`: table -> why it cannot be followed.

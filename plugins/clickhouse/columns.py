@@ -15,7 +15,8 @@ from collect_node.plugin import Field, Permanent, Schema, Type, parse_type, type
 from collect_node.plugin.tables import (
     merge_fields,
 )
-from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
+from plugins.clickhouse.connection import Connection, quote_name, quote_text
+from plugins.table_names import INTERNAL_PREFIX
 
 MARK = "collect-node"
 """The comment of the tables that the sink has created, and the start of its comments on columns."""

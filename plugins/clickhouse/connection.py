@@ -22,7 +22,6 @@ from plugins.tls import build_plain_scheme_error, create_client_context
 if TYPE_CHECKING:
     import pyarrow as pa
 
-INTERNAL_PREFIX = "_collect_"
 CONNECT_TIMEOUT = 10
 _ERROR_CODES = {
     **dict.fromkeys((192, 193, 194, 516), "credentials"),

@@ -42,6 +42,7 @@ from collect_node.plugin.journal import TableChange
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from collect_node.plugin.outdated import refuse_outdated_records
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     ColumnTypes,
     HardDeleteOption,
     TableName,
@@ -50,7 +51,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.capabilities import ListsCopies
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
-from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name, quote_text
+from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, StagedRows, State, StateStore, Transfer
@@ -63,8 +64,8 @@ from plugins.clickhouse.tables import (
     refuse_user_table,
 )
 from plugins.option_kinds import LOGIN
+from plugins.table_names import INTERNAL_PREFIX
 
-PLACEHOLDER = "{stream}"
 _REPAIR_ATTEMPTS = 5
 """Each commit of the running task makes a repair begin again."""
 _SETTINGS = {
@@ -134,7 +135,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         self._swaps = {}
         self._loads = {}
         self._is_mirror = context.changes and context.mode == "upsert"
-        if context.mode == "upsert" and PLACEHOLDER not in self.options.table and not self.context.site:
+        if context.mode == "upsert" and STREAM_PLACEHOLDER not in self.options.table and not self.context.site:
             refuse_user_table(self.options.table, await find_storage(self._db, self.options.table))
         while True:
             state = await self._store.load_state()
@@ -198,7 +199,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         await (await self._get_stager(self._plan_write(batch, ChangeStep()))).convert_batch(batch)
 
     def _name_table(self, stream: str) -> str:
-        name = self.options.table.replace(PLACEHOLDER, stream)
+        name = self.options.table.replace(STREAM_PLACEHOLDER, stream)
         if self.context.site and (name.startswith(INTERNAL_PREFIX) or not name.isprintable()):
             raise Permanent(f"{name!r} is not a valid name for a table; leave this stream out", code="options")
         return name
@@ -285,8 +286,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         self._offered = self._offered if self._run.is_staged else set()
 
     def _record_staged_rows(self, state: State) -> None:
-        if PLACEHOLDER in self.options.table and self._stagers:
-            raise Permanent(f"this source has no name for {PLACEHOLDER}; name the table", code="options")
+        if STREAM_PLACEHOLDER in self.options.table and self._stagers:
+            raise Permanent(f"this source has no name for {STREAM_PLACEHOLDER}; name the table", code="options")
         staged = state.runs[self._shard.run].shards[self._shard.shard].staged
         for name, stager in self._stagers.items():
             write = stager.write

@@ -15,9 +15,9 @@ from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, R
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.evolution import SchemaEvolution
 from plugins.clickhouse.columns import Table, choose_field, choose_shared_field, format_column, format_type, unwrap_type
-from plugins.clickhouse.connection import INTERNAL_PREFIX
 from plugins.clickhouse.state import DELETED, DURABLE, VERSION, VERSIONS
 from plugins.clickhouse.tables import StagedWrite, TablePreparer
+from plugins.table_names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -26,7 +26,7 @@ from plugins.clickhouse.columns import (
     merge_columns,
     require_nanosecond_range,
 )
-from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
+from plugins.clickhouse.connection import Connection, quote_name, quote_text
 from plugins.clickhouse.state import (
     COUNTS,
     DELETED,
@@ -39,6 +39,7 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
+from plugins.table_names import INTERNAL_PREFIX
 from plugins.tables.sites import name_sites_owner
 
 

@@ -19,6 +19,7 @@ import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Schema, Type, types
 from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.times import EPOCH
 from plugins.delta.confinement import LOG_FOLDER, LogGuard
 from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network, find_role
@@ -61,7 +62,6 @@ _READABLE_FEATURES = {
 _MAPPING_MODE = "delta.columnMapping.mode"
 _DECLARED_TEXT = "__CHAR_VARCHAR_TYPE_STRING"
 """In the metadata of a column: its type as Spark has declared it, such as `varchar(10)` or `array<char(2)>`."""
-_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
 def _format_field(field: Field) -> dict[str, Any]:
@@ -456,8 +456,8 @@ def _format_statistics(file: DataFile, schema: Schema) -> str:
 
 def _format_bound(ticks: int, kind: str, *, up: bool = False) -> int | str:
     if kind == "date":
-        return (_EPOCH + dt.timedelta(days=ticks)).date().isoformat()
+        return (EPOCH + dt.timedelta(days=ticks)).date().isoformat()
     if kind in ("datetime", "timestamp"):  # statistics have milliseconds
-        text = (_EPOCH + dt.timedelta(microseconds=ticks + 999 * up)).isoformat(timespec="milliseconds")
+        text = (EPOCH + dt.timedelta(microseconds=ticks + 999 * up)).isoformat(timespec="milliseconds")
         return text.replace("+00:00", "Z" if kind == "timestamp" else "")
     return ticks

@@ -44,7 +44,7 @@ from plugins.sql.database import (
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import describe_decimal
-from plugins.table_names import ALL_SCHEMAS
+from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -158,7 +158,8 @@ class Duckdb(Database):
         if schema == ALL_SCHEMAS:
             return (await self.survey_tables()).tables
         statement = f"SELECT table_name, estimated_size FROM duckdb_tables() WHERE {_IN_SCHEMA} ORDER BY 1"
-        return {name: rows for name, rows in await self.fetch_rows(statement, schema) if name[:9] != "_collect_"}
+        tables = await self.fetch_rows(statement, schema)
+        return {name: rows for name, rows in tables if not name.startswith(INTERNAL_PREFIX)}
 
     async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:  # noqa: ARG002 -- the contract's
         rows = await self.fetch_rows(

@@ -19,6 +19,7 @@ from collect_node.plugin.options import (
     check_hosts,
     report_ignored,
 )
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.formats import check_layouts
 from plugins.http.answer import ResponseRule, check_selector
 from plugins.http.body import BodyFormat
@@ -270,7 +271,7 @@ def check_url_template(template: str, *, is_sink: bool = False) -> None:
         url = URL()
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
-    if fault := find_unknown_placeholder(template.replace("{stream}", "_") if is_sink else template):
+    if fault := find_unknown_placeholder(template.replace(STREAM_PLACEHOLDER, "_") if is_sink else template):
         raise InvalidOption("url", fault, remedy="write the value itself; for a literal brace, write %7B or %7D")
     if url is not None and (url.user is not None or url.password is not None):
         raise InvalidOption("url", "contains a user name or password", remedy='use auth = {type = "basic", …}')

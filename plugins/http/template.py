@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.times import EPOCH
 from plugins.formats import EPOCHS, compile_layout
 from plugins.option_decoding import find_nearest_name
 
@@ -125,7 +126,7 @@ def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
         raise Permanent(f"{match[0]}: {value!r} is not a time; leave out the format", code="format")
     if form in ("epoch", "epoch_ms"):
         return key[1] // (10**9 if form == "epoch" else 10**6)
-    return (ordering.EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
+    return (EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
 
 
 def _iter_strings(value: Any) -> Iterator[str]:

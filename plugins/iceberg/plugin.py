@@ -6,12 +6,13 @@ from msgspec.structs import replace
 
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, report_ignored
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores.address import list_hosts
 from plugins.iceberg.options import METADATA_SUFFIX, IcebergCatalog, split_metadata_file
 from plugins.iceberg.table import IcebergTable
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
-from plugins.lakes.table import PLACEHOLDER, LakeOptions, LakeSinkOptions, LakeSourceOptions
+from plugins.lakes.table import LakeOptions, LakeSinkOptions, LakeSourceOptions
 from plugins.sql.connection import list_database_files
 
 
@@ -34,7 +35,7 @@ class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
         super().__post_init__()
         if self.catalog and split_metadata_file(self.path)[1]:
             raise InvalidOption("path", "names a metadata file", remedy="name its table's folder, or remove catalog")
-        if self.catalog and self.catalog.vended_credentials and PLACEHOLDER in self.path:
+        if self.catalog and self.catalog.vended_credentials and STREAM_PLACEHOLDER in self.path:
             problem = "cannot have {stream} with catalog.vended_credentials, whose keys cannot list the tables"
             raise InvalidOption("path", problem, remedy="name one table")
 
@@ -77,7 +78,7 @@ class IcebergSource(_CatalogAccess, LakeSource[IcebergOptions]):
 
     def select_table(self, name: str, path: str) -> IcebergOptions:
         catalog = self.options.catalog
-        catalog = catalog and replace(catalog, table=catalog.table.replace(PLACEHOLDER, name))
+        catalog = catalog and replace(catalog, table=catalog.table.replace(STREAM_PLACEHOLDER, name))
         return replace(self.options, path=path, catalog=catalog)
 
 

@@ -57,10 +57,7 @@ _NATIVE_TEXTS = {
 _INFINITE_DAYS = {number: text for text, number in names.INFINITE_DAYS.items()}
 _INFINITE_INSTANTS = {number: text for text, number in names.INFINITE_INSTANTS.items()}
 _INFINITE_INSTANTS |= {number: text for text, number in names.INFINITE_MILLISECONDS.items()}
-_NAIVE_EPOCH = times.EPOCH.replace(tzinfo=None)
-_EPOCH_DAY = times.EPOCH.toordinal()
 _MAX_DAY = dt.date.max.toordinal()
-_COMMON_PRECISION = 38
 
 
 class EventColumn(NamedTuple):
@@ -102,7 +99,7 @@ def _choose_type(schema: dict[str, Any], connector: str) -> tuple[Type, Parser |
 def _choose_logical_type(name: str, parameters: dict[str, str]) -> tuple[Type, Parser] | None:
     if name == names.DECIMAL:
         scale = int(parameters["scale"])
-        precision = int(parameters.get("connect.decimal.precision", _COMMON_PRECISION))
+        precision = int(parameters.get("connect.decimal.precision", types.MAX_COMMON_PRECISION))
         is_declarable = 0 <= scale <= precision <= types.MAX_PRECISION and precision
         own = Type("decimal", precision, scale) if is_declarable else types.DECIMAL
         return own, functools.partial(_parse_decimal, scale)
@@ -162,8 +159,8 @@ def _parse_decimal(scale: int, value: Any) -> Decimal:
 
 
 def _parse_date(days: int) -> dt.date | str:
-    if 0 < days + _EPOCH_DAY <= _MAX_DAY:
-        return dt.date.fromordinal(days + _EPOCH_DAY)
+    if 0 < days + times.EPOCH_DAY <= _MAX_DAY:
+        return dt.date.fromordinal(days + times.EPOCH_DAY)
     return _INFINITE_DAYS.get(days) or times.format_date(days)
 
 
@@ -181,7 +178,7 @@ def _parse_datetime(length: int, count: int) -> dt.datetime | str:
         return _INFINITE_INSTANTS[count]
     microseconds, rest = divmod(count * length, 1000)
     try:
-        return times.format_instant(count * length) if rest else _NAIVE_EPOCH + dt.timedelta(0, 0, microseconds)
+        return times.format_instant(count * length) if rest else times.NAIVE_EPOCH + dt.timedelta(0, 0, microseconds)
     except OverflowError:
         return times.format_instant(count * length)
 

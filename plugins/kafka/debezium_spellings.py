@@ -17,8 +17,6 @@ from plugins.kafka import debezium_names as names
 
 _EXACT = Context(prec=MAX_PREC)
 _MICROSECOND = dt.timedelta(microseconds=1)
-_NAIVE_EPOCH = times.EPOCH.replace(tzinfo=None)
-_EPOCH_DAY = times.EPOCH.toordinal()
 _INT64 = range(-(2**63), 2**63)
 _INTEGERS = {
     "int8": "int8",
@@ -217,12 +215,12 @@ def _parse_instant(text: str) -> int:
 def _count_days(day: dt.date | str) -> int:
     if isinstance(day, str):
         return names.INFINITE_DAYS.get(day) or _parse_instant(day) // times.DAY
-    return day.toordinal() - _EPOCH_DAY
+    return day.toordinal() - times.EPOCH_DAY
 
 
 def _count_units(moment: dt.datetime | str, length: int) -> int:
     if not isinstance(moment, str):
-        count = (moment - _NAIVE_EPOCH) // _MICROSECOND * 1000 // length
+        count = (moment - times.NAIVE_EPOCH) // _MICROSECOND * 1000 // length
     else:
         infinite = names.INFINITE_MILLISECONDS if length == types.NANOSECONDS["ms"] else names.INFINITE_INSTANTS
         count = infinite.get(moment) or _parse_instant(moment) // length

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec.structs import replace
 
 from collect_node.plugin import Columns, Field, PluginContext, Record, Schema, Type, types
+from collect_node.plugin.times import EPOCH
 
 if TYPE_CHECKING:
     from confluent_kafka import Message
@@ -21,7 +22,6 @@ _TYPES = {
     "timestamp": Type("timestamp"),
     "topic": types.TEXT,
 }
-_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MAX_TIMESTAMP = 253_402_300_799_999
 """The last millisecond of the year 9999. Some producers send microseconds by mistake."""
 
@@ -105,4 +105,4 @@ class MetadataFields:
     def _decode_time(self, name: str, milliseconds: int) -> dt.datetime | None:
         if milliseconds > _MAX_TIMESTAMP:
             self._context.count_changed_values(name, "a time after the year 9999 was stored as null", 1)
-        return _EPOCH + dt.timedelta(milliseconds=milliseconds) if 0 <= milliseconds <= _MAX_TIMESTAMP else None
+        return EPOCH + dt.timedelta(milliseconds=milliseconds) if 0 <= milliseconds <= _MAX_TIMESTAMP else None

@@ -36,6 +36,7 @@ from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE,
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.runs import build_superseded_error
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.json_batches import to_json_batch
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_encoder import TRUNCATION_KEY, DebeziumEncoder
@@ -206,12 +207,12 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     @property
     def _shares_topic(self) -> bool:
         """Whether all streams go to one topic."""
-        return bool(self.options.topic) and "{stream}" not in self.options.topic
+        return bool(self.options.topic) and STREAM_PLACEHOLDER not in self.options.topic
 
     def _encode(self, batch: Batch) -> Messages:
         """Raise RecordsRefused for the records that have no message."""
         stream = batch.stream or self._shard.stream
-        topic = (self.options.topic or "{stream}").replace("{stream}", stream)
+        topic = (self.options.topic or STREAM_PLACEHOLDER).replace(STREAM_PLACEHOLDER, stream)
         if self.options.format != "json" and batch.change and (origin := batch.change.origin):
             name = topic if self.options.topic else self._encoder.name_topic(origin)
             return self._encoder.encode_batch(batch, _ILLEGAL_CHARACTER.sub("_", name))

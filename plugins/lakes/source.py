@@ -19,9 +19,10 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
-from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
+from plugins.lakes.table import LakeSourceOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
 from plugins.table_names import decode_folder_name
 
@@ -62,7 +63,9 @@ class LakeSource(Source[OptionsT]):
 
     @staticmethod
     def list_paths(options: OptionsT) -> Sequence[str]:
-        return [_split_path(path)[0] or "." if PLACEHOLDER in path else path for path in address.list_paths(options)]
+        return [
+            _split_path(path)[0] or "." if STREAM_PLACEHOLDER in path else path for path in address.list_paths(options)
+        ]
 
     @staticmethod
     def list_hosts(options: OptionsT) -> Iterable[str]:
@@ -70,7 +73,7 @@ class LakeSource(Source[OptionsT]):
 
     @staticmethod
     def has_streams(options: OptionsT) -> bool:
-        return PLACEHOLDER in options.path and not options.stream
+        return STREAM_PLACEHOLDER in options.path and not options.stream
 
     def select_table(self, name: str, path: str) -> OptionsT:  # noqa: ARG002 -- for catalogs
         """Return the options for one of the tables that `{stream}` stands for."""
@@ -94,7 +97,7 @@ class LakeSource(Source[OptionsT]):
         store = await address.open_store(self.context, parent.rstrip("/") or ".")
         with self._translate_errors(), contextlib.closing(store):
             folders = await asyncio.to_thread(self._list_tables, store)
-        pattern = re.compile("(.+)".join(map(re.escape, last.split(PLACEHOLDER))))
+        pattern = re.compile("(.+)".join(map(re.escape, last.split(STREAM_PLACEHOLDER))))
         paths = {match[1]: parent + folder for folder in folders if (match := pattern.fullmatch(folder))}
         names = {decode_folder_name(label): location for label, location in paths.items()}
         return names if len(names) == len(paths) else paths
@@ -107,7 +110,7 @@ class LakeSource(Source[OptionsT]):
     async def _load_table(self, stream: str, version: int | None = None) -> tuple[LakeTable[Any], Snapshot]:
         options = self.options
         name = self.options.stream or stream
-        if PLACEHOLDER in options.path:
+        if STREAM_PLACEHOLDER in options.path:
             if not name:
                 raise Permanent("lake tables cannot be read as one stream; remove combine_streams", code="options")
             if name not in (paths := await self._find_tables(options.path)):
@@ -118,7 +121,7 @@ class LakeSource(Source[OptionsT]):
         with self._translate_errors():
             snapshot = await asyncio.to_thread(table.load, version)
         if snapshot is None:
-            several = f"{options.path.rstrip('/')}/{PLACEHOLDER}"
+            several = f"{options.path.rstrip('/')}/{STREAM_PLACEHOLDER}"
             remedy = f"to read all tables in it, write {several}" if await self._find_tables(several) else "check path"
             raise Permanent(f"{options.path}: there is no such table; {remedy}", code="source-missing")
         return table, snapshot

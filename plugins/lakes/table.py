@@ -27,6 +27,7 @@ from collect_node.plugin.options import (
     require_package,
 )
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     OnDeleteOption,
     find_ignored_deletes,
 )
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     import pyarrow.parquet as pq
 
 PartPath = tuple[Any, ...]
-PLACEHOLDER = "{stream}"
 MAX_DECIMAL_DIGITS = 38
 COLUMNS_PROPERTY = "collect.columns"
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
@@ -76,7 +76,7 @@ class LakeSourceOptions(LakeOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if PLACEHOLDER in self.path.rstrip("/").rpartition("/")[0] or self.path.count(PLACEHOLDER) > 1:
+        if STREAM_PLACEHOLDER in self.path.rstrip("/").rpartition("/")[0] or self.path.count(STREAM_PLACEHOLDER) > 1:
             remedy = "write it like lake/{stream}"
             raise InvalidOption("path", "can have {stream} only once, in its last part", remedy=remedy)
 

@@ -10,6 +10,7 @@ from plugins.migration.record import RECORD_TABLE, MigrationRecord, RecordTable,
 from plugins.postgresql.slot import ReplicationSlot
 from plugins.sql.database import STATE_SCHEMA, Database
 from plugins.structure.building import get_sqlstate
+from plugins.table_names import INTERNAL_PREFIX
 
 _POSTGRESQL_OBJECTS = """
 SELECT format('DROP %s IF EXISTS %s', CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)
@@ -35,7 +36,6 @@ _POSTGRESQL_INDEXES = f"SELECT oid::regclass::text FROM pg_class WHERE relkind I
 _MYSQL_INDEXES = f"""
 SELECT DISTINCT index_name, table_name FROM information_schema.statistics
 WHERE table_schema = database() AND index_name REGEXP {_OWN_INDEX}"""
-_OWN_PREFIX = "_collect_"
 _HAS_DEPENDENTS = "2BP01"
 
 
@@ -44,7 +44,9 @@ async def list_drop_statements(db: Database) -> list[str]:
     if is_postgresql(db):
         return [statement for (statement,) in await db.fetch_rows(_POSTGRESQL_OBJECTS)]
     rows = await db.fetch_rows(_MYSQL_OBJECTS)
-    return [f"DROP {kind} IF EXISTS {db.quote_name(name)}" for kind, name in rows if not name.startswith(_OWN_PREFIX)]
+    return [
+        f"DROP {kind} IF EXISTS {db.quote_name(name)}" for kind, name in rows if not name.startswith(INTERNAL_PREFIX)
+    ]
 
 
 async def list_created_objects(db: Database, record: MigrationRecord) -> list[str]:
@@ -91,7 +93,7 @@ async def list_state_tables(db: Database) -> list[str]:
     else:
         statement = "SELECT table_schema, table_name FROM information_schema.tables WHERE table_schema = database()"
         rows = await db.fetch_rows(statement)
-    return [db.quote_name(*row) for row in rows if row[1].startswith(_OWN_PREFIX) and row[1] != RECORD_TABLE]
+    return [db.quote_name(*row) for row in rows if row[1].startswith(INTERNAL_PREFIX) and row[1] != RECORD_TABLE]
 
 
 async def release_source(db: Database, record: MigrationRecord) -> None:

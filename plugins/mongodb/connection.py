@@ -23,6 +23,7 @@ from plugins.net import (
     resolve_host,
 )
 from plugins.option_decoding import find_nearest_name
+from plugins.table_names import INTERNAL_PREFIX
 from plugins.tls import create_client_context, join_client_files
 
 if TYPE_CHECKING:
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
 
 Collection: TypeAlias = "AsyncCollection[dict[str, Any]]"
 Database: TypeAlias = "AsyncDatabase[Any]"
-INTERNAL_PREFIX = "_collect_"
-"""Prefix of the collections in which sinks keep their state."""
 CONNECT_TIMEOUT_MS = 10_000
 """Milliseconds to look for a server that answers."""
 _REFUSAL = re.compile(r"\[refused: (.*?)\] \(configured timeouts")

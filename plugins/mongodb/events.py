@@ -21,6 +21,7 @@ from collect_node.plugin import CollectContext, PluginContext, Record, Rejected,
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, SEQUENCE, TABLE
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.tables import RESERVED_NAME, rename_reserved_field
+from collect_node.plugin.times import NAIVE_EPOCH
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import Change
 from plugins.mongodb import server
@@ -40,7 +41,6 @@ MAX_HOLD_SECONDS = 10
 NO_SNAPSHOT_CODES = {72, 239, 246}
 """InvalidOptions, before version 5.0; SnapshotTooOld; SnapshotUnavailable."""
 _SCHEMA = Schema(key=KEY)
-_EPOCH = dt.datetime(1970, 1, 1)  # noqa: DTZ001 -- as the driver returns dates
 
 
 class LogEvent(NamedTuple):
@@ -59,7 +59,7 @@ def parse_event(raw: Any) -> LogEvent:
     cluster_time = raw["clusterTime"]
     name = raw.get("ns", {}).get("coll", "")
     seconds = (
-        (raw["wallTime"] - _EPOCH).total_seconds() if "wallTime" in raw else cluster_time.time
+        (raw["wallTime"] - NAIVE_EPOCH).total_seconds() if "wallTime" in raw else cluster_time.time
     )  # since version 6.0
     token = encode_token(raw["_id"])
     return LogEvent(
@@ -170,7 +170,7 @@ class EventDecoder:
         data = bson.encode(document, codec_options=RAW_OPTIONS) if isinstance(document, dict) else bytes(document.raw)
         records, rejected = decode_records(data, self._context, self._plugin)
         for record in records:
-            changed_at = _EPOCH + dt.timedelta(seconds=event.seconds)
+            changed_at = NAIVE_EPOCH + dt.timedelta(seconds=event.seconds)
             record[CHANGE] = CHANGE_KINDS[event.operation]
             record[CHANGED_AT] = f"{changed_at.isoformat('T', 'milliseconds')}Z"
         return Change(event.collection, _SCHEMA, (records or rejected)[0], self._decode_old_row(event))

@@ -25,9 +25,10 @@ from collect_node.plugin.context import SITE
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.tables import (
     DELETED_AT,
+    STREAM_PLACEHOLDER,
     OnDelete,
 )
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, translate_mongo_errors
+from plugins.mongodb.connection import Collection, translate_mongo_errors
 from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
@@ -41,8 +42,8 @@ from plugins.mongodb.upserts import (
 )
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import has_other_writer, refuse_case_twin
+from plugins.table_names import INTERNAL_PREFIX
 
-STREAM_PLACEHOLDER = "{stream}"
 KEY_INDEX = "collect_key"
 TRANSACTION_WRITES = 10_000
 TRANSACTION_BYTES = 8 << 20

@@ -12,6 +12,7 @@ from bson.decimal128 import Decimal128
 from bson.objectid import ObjectId
 
 from collect_node.plugin import ordering
+from collect_node.plugin.times import EPOCH
 
 MongoFilter = dict[str, Any]
 
@@ -54,5 +55,5 @@ def _to_bson_bound(domain: int, value: Any, outwards: float) -> Any:
     the float 10.1. So a number is moved `outwards` to the next float.
     """
     if domain == ordering.INSTANT:
-        return ordering.EPOCH + dt.timedelta(milliseconds=value // 10**6)
+        return EPOCH + dt.timedelta(milliseconds=value // 10**6)
     return math.nextafter(value, outwards) if domain == ordering.NUMBER else value

@@ -14,12 +14,13 @@ from typing import Any
 from collect_node.plugin import RunSummary, SinkContext
 from collect_node.plugin.runs import rank_run, require_current_run
 from collect_node.plugin.tables import DELETED_AT
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
+from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.sites import DELETE_CHUNK, TASKS
 from plugins.mongodb.staging import POSITIONS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import record_deletions
+from plugins.table_names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
 

@@ -55,6 +55,7 @@ from collect_node.plugin.runs import (
     is_same_position,
 )
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     OnDeleteOption,
     choose_on_delete,
     explain_kept_rows,
@@ -71,7 +72,7 @@ from plugins.mongodb.connection import (
     translate_mongo_errors,
 )
 from plugins.mongodb.copies import CollectionCopy
-from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, build_mark, has_own_ids, move_source_id
+from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
@@ -277,7 +278,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
 
     @staticmethod
     def is_case_sensitive(options: MongoSinkOptions) -> bool:
-        return "{stream}" not in options.url  # the names of databases are not
+        return STREAM_PLACEHOLDER not in options.url  # the names of databases are not
 
     async def list_copies(self, task: str) -> Sequence[str]:
         if STREAM_PLACEHOLDER in self.options.url:  # each stream has another database

@@ -18,9 +18,10 @@ from collect_node.plugin import PluginContext, Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, check_added_values
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.connection import Collection
 from plugins.mongodb.sites import SOURCE_ID, TASKS, match_site
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
+from plugins.table_names import INTERNAL_PREFIX
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
 KEYS_PER_QUERY = 2000

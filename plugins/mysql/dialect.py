@@ -25,6 +25,7 @@ from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.definitions import Definitions
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
+from plugins.mysql.types import MAX_SCALE
 from plugins.mysql_json import respell_numbers
 from plugins.snapshots import SnapshotLost
 from plugins.sql.coercion import ValueCheck, build_fraction_check
@@ -87,8 +88,6 @@ PACKET_HEADER = 16
 OVERFLOW_MARKER = 7_140_921
 """An arbitrary number by which the overflow of `Mysql.build_upsert_clause` is recognised in the server's message."""
 MAX_INT64 = INTEGER_RANGES["int64"][1]
-MAX_SCALE = 30
-"""The most digits after the point that a column can declare."""
 MAX_KEY_LENGTH = 3072
 """The most characters in a value of a key. No index holds more, and `_READ_SETTINGS` lets the server sort that many."""
 _READ_SETTINGS = """

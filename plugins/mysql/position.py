@@ -8,9 +8,6 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-FIRST_OFFSET = 4
-"""The offset of the first event of a file."""
-
 
 class LogOffset(NamedTuple):
     """A place in the binary log. `number`: the extension of the file's name."""

@@ -73,6 +73,7 @@ TO_NATIVE = {
 precision is `decimal(65,30)`, and one with more digits than that is `longtext`."""
 MAX_PRECISION = 65
 MAX_SCALE = 30
+"""The most digits after the point that a column can declare."""
 MAX_VARCHAR_LENGTH = 4000
 """Characters. Each takes four of the 65,535 bytes that all columns of a row may declare."""
 MAX_KEY_BYTES = 3072

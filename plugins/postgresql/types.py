@@ -17,9 +17,9 @@ from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type, strip_arguments
 
 SYSTEM = "postgresql"
+"""The first part of `Field.native`."""
 _CUT_UNITS = {"year": "[MDT]", "month": "[DT]", "day": "T", "hour": "T.*[MS]", "minute": "S"}
 """The last field of an interval's declaration -> the parts of an ISO 8601 duration that it cuts off."""
-"""The first part of `Field.native`."""
 FROM_NATIVE = {
     "boolean": "boolean",
     "smallint": "int16",

@@ -39,6 +39,7 @@ from collect_node.plugin.data import SinkContent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.runs import encode_position, is_same_position
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.messages import PLACEHOLDER, fill_key_template
 from plugins.option_kinds import LOGIN
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
@@ -116,7 +117,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         options = self.options
         writes = [*map(self._encode_record if options.list is None else to_json, batch.records)]
         if (key := options.stream if options.list is None else options.list) is not None:
-            key = key.replace("{stream}", batch.stream)
+            key = key.replace(STREAM_PLACEHOLDER, batch.stream)
             writes = [(key, write[1] if options.list is None else write) for write in writes]
         if self.context.site and any(str(write[0]).startswith("_collect:") for write in writes):
             raise Permanent("keys that begin with _collect: are reserved; rename the stream", code="options")

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-INTERNAL_PREFIX = "_collect_"
 _EXAMPLE_URL = "mssql+pyodbc://collect@erp.example.org/sales?driver=ODBC+Driver+18+for+SQL+Server"
 _PACKAGES = {"firebird": "sqlalchemy-firebird", "db2": "ibm-db-sa", "snowflake": "snowflake-sqlalchemy"}
 _PARAMETERS = (

@@ -26,8 +26,8 @@ from plugins.sqlalchemy.columns import (
     may_lose_digits,
     select_records,
 )
-from plugins.sqlalchemy.connection import INTERNAL_PREFIX
 from plugins.sqlalchemy.cursors import TableCursor
+from plugins.table_names import INTERNAL_PREFIX
 
 
 def list_tables(db: sa.Connection, schema: str | None) -> list[str]:

@@ -33,7 +33,8 @@ from collect_node.plugin.tables import (
     find_unsupported_deletes,
 )
 from plugins.capabilities import ListsCopies
-from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.table_names import INTERNAL_PREFIX
 from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 
 if TYPE_CHECKING:

@@ -38,6 +38,7 @@ from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.journal import RunEntry, TableChange
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     build_foreign_rows_error,
     check_added_values,
     explain_kept_rows,
@@ -89,7 +90,7 @@ class Writer:
         return DestinationTable(self._store, self._context, state, name or self._options.table)
 
     def name_table(self, stream: str) -> str:
-        return str(self._options.table.replace("{stream}", stream))
+        return str(self._options.table.replace(STREAM_PLACEHOLDER, stream))
 
     # ---- a shard
 

@@ -51,6 +51,7 @@ from plugins.sql.values import serialize_values, to_base64
 from plugins.sqlite import types as sqlite_types
 from plugins.sqlite.definitions import read_definitions
 from plugins.sqlite.virtual_tables import VirtualTable, is_prepared_by_module, parse_virtual_table
+from plugins.table_names import INTERNAL_PREFIX
 
 T = TypeVar("T")
 
@@ -254,7 +255,7 @@ class Sqlite(Database):
         rows = await self.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
         hidden = {name for table in await self._list_virtual_tables() for name in table.iter_shadow_tables()}
         hidden.update(map(str.lower, await self.list_unreadable_tables(schema)))
-        names = (name for (name,) in rows if not name.startswith(("sqlite_", "_collect_")))
+        names = (name for (name,) in rows if not name.startswith(("sqlite_", INTERNAL_PREFIX)))
         return {name: None for name in names if name.lower() not in hidden}
 
     async def list_unreadable_tables(self, schema: str | None) -> dict[str, str]:

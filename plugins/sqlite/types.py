@@ -15,8 +15,8 @@ from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type
 
 SYSTEM = "sqlite"
-_NUMERIC_TEXT = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?\s*", re.ASCII | re.IGNORECASE)
 """The first part of `Field.native`."""
+_NUMERIC_TEXT = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?\s*", re.ASCII | re.IGNORECASE)
 FROM_NATIVE = {
     "integer": "int64",
     "real": "float64",

@@ -12,7 +12,7 @@ from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import STATE_MARKER, STATE_SCHEMA, Database, TableSchema
 from plugins.structure.parsing import parse_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
-from plugins.table_names import ALL_SCHEMAS, matches_name
+from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX, matches_name
 
 
 @dataclasses.dataclass
@@ -49,7 +49,7 @@ def quote_table(db: Database, name: str) -> str:
 
 def is_own_table(name: str) -> bool:
     """Check whether a table holds the state of a copy or of a migration."""
-    return name.startswith(("_collect_", f"{STATE_SCHEMA}."))
+    return name.startswith((INTERNAL_PREFIX, f"{STATE_SCHEMA}."))
 
 
 async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:

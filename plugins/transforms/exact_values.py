@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Field, JsonText, Record, RecordError, Schema, Type, types
 from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.values import (
+    JSON_CLASSES,
     build_converter,
     has_python_form,
     infer_type,
@@ -32,7 +33,6 @@ from collect_node.plugin.values import (
 )
 from plugins.transforms.json_forms import list_json_forms
 
-_PLAIN_CLASSES = {str, int, bool, type(None)}
 _OPEN_KINDS = ("text", "json", "null")
 """An inferred column of these kinds may hold any value."""
 _decode_json = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -57,7 +57,7 @@ def list_typed_values(values: Sequence[Any], field: Field) -> Sequence[Any]:
 def _list_exact_values(values: Sequence[Any], field: Field) -> Sequence[Any]:
     """Return the values as the transform gets them. Lists and dicts are copies."""
     typed = list_typed_values(values, field)
-    if set(map(type, typed)) <= _PLAIN_CLASSES:
+    if set(map(type, typed)) <= JSON_CLASSES:
         return typed
     has_floats = field.native is not None if field.inferred else field.type.kind != "json"
     return [_to_exact_value(value, has_floats=has_floats) for value in typed]
@@ -243,6 +243,6 @@ def convert_inferred_fields(batch: Batch) -> Batch:
     converted = {
         name: _list_native_forms(values, native[name]) if name in native else list(map(to_json_value, values))
         for name, values in columns.items()
-        if name not in declared and not set(map(type, values)) <= _PLAIN_CLASSES
+        if name not in declared and not set(map(type, values)) <= JSON_CLASSES
     }
     return replace(batch, records=_build_records(columns | converted, batch.records)) if converted else batch

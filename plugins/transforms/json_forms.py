@@ -19,10 +19,9 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin import Field, Type, types
-from collect_node.plugin.values import convert_value, is_special_number, to_json_value
+from collect_node.plugin.values import JSON_CLASSES, convert_value, is_special_number, to_json_value
 from plugins.sql.values import shorten_float32
 
-_PLAIN_CLASSES = {str, int, bool, type(None)}
 _RESPELLED_KINDS = ("decimal", "time", "duration")
 """Sources spell these in several ways, so even a text is parsed and spelled again."""
 
@@ -30,7 +29,7 @@ _RESPELLED_KINDS = ("decimal", "time", "duration")
 def list_json_forms(values: Sequence[Any], field: Field | None) -> Sequence[Any]:
     """Return the JSON forms of the values of a field. A value that has none gives a ValueError in its place."""
     declared = types.NULL if field is None or field.inferred else field.type
-    if declared.kind not in _RESPELLED_KINDS and set(map(type, values)) <= _PLAIN_CLASSES:
+    if declared.kind not in _RESPELLED_KINDS and set(map(type, values)) <= JSON_CLASSES:
         return values
     is_native = field is not None and field.native is not None
     forms: list[Any] = []

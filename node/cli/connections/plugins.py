@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from plugins.reference import OptionDoc
     from plugins.registry import PluginInfo
 
-"""Kind of a plugin -> its table in a task file."""
 SHARED_FILES = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
 WORDS = {"source": "sink", "Source": "Sink"}

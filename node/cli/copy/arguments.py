@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from collect_node.platform.paths import has_drive
 from collect_node.plugin import Source
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
@@ -30,14 +31,14 @@ from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
-from node.spec.streams import PLACEHOLDER, is_stream_pattern, matches_stream, name_stream_folder
+from node.spec.streams import is_stream_pattern, matches_stream, name_stream_folder
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
-from plugins.table_names import ALL_SCHEMAS, decode_folder_name, qualify_name
+from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, qualify_name
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
@@ -110,7 +111,7 @@ def _resolve_folder(address: str, file_format: str) -> tuple[str, str]:
     if not file_format and len(formats) == 1:
         file_format = formats.pop()
     if file_format in addresses.LAKE_FORMATS and _is_lake_folder(address):
-        return f"{address.rstrip('/')}/{PLACEHOLDER}", file_format
+        return f"{address.rstrip('/')}/{STREAM_PLACEHOLDER}", file_format
     return locate_manifest(address, file_format)
 
 
@@ -126,16 +127,18 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
         sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
         if sink["plugin"] == CALLER:
             raise explain_folder(arguments.source)
-        _name_destination(sink, PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
+        _name_destination(sink, STREAM_PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
     is_table = len(names) == 1 and arguments.sink_format in addresses.LAKE_FORMATS and not arguments.sink.endswith("/")
-    is_lake = arguments.sink_format in addresses.LAKE_FORMATS and PLACEHOLDER not in arguments.sink and not is_table
+    is_lake = (
+        arguments.sink_format in addresses.LAKE_FORMATS and STREAM_PLACEHOLDER not in arguments.sink and not is_table
+    )
     return {
         name: dataclasses.replace(
             arguments,
             source=folders[name][0],
-            sink=f"{arguments.sink.rstrip('/')}/" if is_lake else arguments.sink.replace(PLACEHOLDER, name),
+            sink=f"{arguments.sink.rstrip('/')}/" if is_lake else arguments.sink.replace(STREAM_PLACEHOLDER, name),
             tables=(name,),
-            sink_table=arguments.sink_table.replace(PLACEHOLDER, name),
+            sink_table=arguments.sink_table.replace(STREAM_PLACEHOLDER, name),
         )
         for name in names
     }
@@ -144,7 +147,7 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
 def _is_lake_folder(address: str) -> bool:
     """Check whether an address that is not a local table names a folder of tables."""
     is_folder = address.endswith("/") or os.path.isdir(os.path.expanduser(address))  # noqa: PTH111, PTH112 -- never raise
-    return is_folder and PLACEHOLDER not in address
+    return is_folder and STREAM_PLACEHOLDER not in address
 
 
 @dataclass(kw_only=True)
@@ -215,7 +218,7 @@ def build_task(
     table = _select_tables(task, arguments, stem)
     if arguments.tables and sink["plugin"] == "sql" and (arguments.query or not find_table_option(source["plugin"])):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
-    if arguments.follow and table == PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
+    if arguments.follow and table == STREAM_PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
         task["combine_streams"] = True
     elif not _names_own_destinations(task, arguments):
         _name_destination(sink, table, arguments, address=connections["sink"].url)
@@ -406,7 +409,7 @@ def _name_source(address: str) -> str:
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
         address = os.path.abspath(get_fixed_prefix(address))  # noqa: PTH100 -- links keep their names
-    name = address.removesuffix(PLACEHOLDER).rstrip("/").rpartition("/")[2]
+    name = address.removesuffix(STREAM_PLACEHOLDER).rstrip("/").rpartition("/")[2]
     return name[: len(name) - len("".join(addresses.split_suffix(name)))] or "data"
 
 
@@ -423,7 +426,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         option = "sheet"
     elif source["plugin"] == "excel":
         source["sheet"] = ""
-    elif source["plugin"] in addresses.LAKE_FORMATS and PLACEHOLDER in source["path"]:
+    elif source["plugin"] in addresses.LAKE_FORMATS and STREAM_PLACEHOLDER in source["path"]:
         option = "stream"
     if not option or arguments.query:
         if len(tables) > 1 or any(map(is_stream_pattern, tables)):
@@ -438,10 +441,10 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if source["plugin"] == "sql":
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
-        source |= {"schema": schema} | ({} if schema == ALL_SCHEMAS else {"exclude": ["_collect_*"]})
+        source |= {"schema": schema} | ({} if schema == ALL_SCHEMAS else {"exclude": [f"{INTERNAL_PREFIX}*"]})
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
-    return PLACEHOLDER
+    return STREAM_PLACEHOLDER
 
 
 def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:
@@ -473,7 +476,7 @@ def _takes_one_table(sink: Table, arguments: CopyArguments) -> bool:
     """Check whether the sink is a single file, standard output, or a table that `--sink-table` names."""
     is_file = arguments.sink == addresses.STANDARD_STREAM or bool(addresses.split_suffix(arguments.sink)[0])
     is_single = bool(arguments.sink_table) or (sink["plugin"] in FILE_PLUGINS and is_file)
-    return is_single and PLACEHOLDER not in arguments.sink + arguments.sink_table
+    return is_single and STREAM_PLACEHOLDER not in arguments.sink + arguments.sink_table
 
 
 def find_default_schema(table: Mapping[str, Any]) -> str:
@@ -486,28 +489,28 @@ def find_default_schema(table: Mapping[str, Any]) -> str:
 
 def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, address: str) -> None:
     """Tell the sink where the table goes: into a table, a subfolder, or the single file."""
-    if unknown := re.search(r"\{\w+\}", arguments.sink_table.replace(PLACEHOLDER, "")):
+    if unknown := re.search(r"\{\w+\}", arguments.sink_table.replace(STREAM_PLACEHOLDER, "")):
         raise UsageError(
-            f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {PLACEHOLDER}?"
+            f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {STREAM_PLACEHOLDER}?"
         )
     name = arguments.sink_table or table
-    is_several = table == PLACEHOLDER
+    is_several = table == STREAM_PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(
         is_several or arguments.sink_table or address[-1] == "/"
     )
-    if is_several and (PLACEHOLDER not in name or (sink["plugin"] in FILE_PLUGINS and is_single)):
+    if is_several and (STREAM_PLACEHOLDER not in name or (sink["plugin"] in FILE_PLUGINS and is_single)):
         place = f"--sink-table {name}" if arguments.sink_table else "the sink"
         remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
-        if PLACEHOLDER not in address:
+        if STREAM_PLACEHOLDER not in address:
             raise UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
     if option := find_table_option(sink["plugin"]):
         schema, dot, rest = arguments.sink_table.partition(".")
         takes_schema = option == "table" and ("url" in sink or has_schemas(sink))
         sink |= {"schema": schema, option: rest} if dot and takes_schema else {option: name}
     elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
-        if PLACEHOLDER not in address:
-            folder = name if PLACEHOLDER in name else name_stream_folder(sink, name)
+        if STREAM_PLACEHOLDER not in address:
+            folder = name if STREAM_PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
     elif arguments.sink_table and sink["plugin"] != "redis":
         raise UsageError("--sink-table needs a database or a folder as the sink")

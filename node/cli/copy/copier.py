@@ -31,13 +31,13 @@ from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
+from node.cli.copy.private_node import PrivateNode, wait_for_change
 from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
 from node.core.change_view import collect_mirror_counts, find_change_position
-from node.core.protocol.jobs import JobCounts
+from node.core.protocol.jobs import PRIVATE_MESH_ID, JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.past import hash_request
 from node.core.stream_view import describe_with_streams
@@ -456,7 +456,7 @@ class Copier:
         follows = self._registry.get_source(self._job.task.spec.source["plugin"]).captures_changes
         intent = CopyIntent(
             request=self._node.request,
-            other_request=hash_request(MESH_ID, self._job.other_origin),
+            other_request=hash_request(PRIVATE_MESH_ID, self._job.other_origin),
             is_sample=self._job.task.spec.limit is not None,
             replaces=replaces,
             means_to_replace=means_to_replace,

@@ -20,13 +20,14 @@ from typing import Any
 import msgspec
 
 from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
-from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path
+from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path, to_sqlite_uri
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
 from plugins.files.outputs import adopt_single_file, locate_parts
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
+from plugins.table_names import INTERNAL_PREFIX
 from state.storage.durable import replace_file
 
 HOST_ROOT = "host"
@@ -256,7 +257,7 @@ def remove_unused_database(path: Path, tables: set[str]) -> None:
         names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master").fetchall()}
         queries = [f"SELECT target FROM {table}" for table in _list_identity_tables(db, names)]  # noqa: S608 -- quoted
         targets = [row for query in queries for row in db.execute(query).fetchall()]
-        if all(name.startswith("_collect_") for name in names) and all(target in tables for (target,) in targets):
+        if all(name.startswith(INTERNAL_PREFIX) for name in names) and all(target in tables for (target,) in targets):
             for suffix in ("", "-wal", "-shm", "-journal", ".wal"):
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
 
@@ -283,7 +284,7 @@ def _lock_database(path: Path) -> Iterator[Any]:
         with lock_duckdb(path) as db:
             yield db
     else:
-        with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True)) as lite:
+        with contextlib.closing(sqlite3.connect(f"{to_sqlite_uri(path)}?mode=rw", uri=True)) as lite:
             lite.execute("PRAGMA locking_mode = EXCLUSIVE")  # needs no room for shared memory
             yield lite
 

@@ -1,10 +1,8 @@
 """`collect copy --follow`: runs a source that `captures_changes` until a signal ends it."""
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
-import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -12,25 +10,25 @@ from pathlib import Path
 
 from collect_node.plugin import TableError
 from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
 from node.cli.copy.change_events import AT_THE_END
 from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
-from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message, translate_table_refresh
+from node.cli.copy.messages import CopyFailed, translate_message, translate_table_refresh
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
-from node.cli.failures import UsageError, sanitize_text
+from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
+from node.cli.status_line import STATUS_SECONDS, overwrite_status
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
 from node.spec.addresses import reads_all_schemas
-from node.spec.streams import PLACEHOLDER, fill_stream_name
+from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
 from plugins.option_decoding import find_nearest_name
 
-STATUS_SECONDS = 60.0
-"""The time between two lines of status, if standard error is not a terminal."""
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""
 UNKNOWN_SLOT_WARNING = (
@@ -66,8 +64,7 @@ class StatusDisplay(ProgressBars):
 
     def print_status(self, text: str) -> None:
         if self._is_terminal:
-            with contextlib.suppress(OSError):  # the terminal has been closed
-                print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+            overwrite_status(text)
         elif text and time.monotonic() - self._status_at >= STATUS_SECONDS:
             self._status_at = time.monotonic()
             self.print_event(text)
@@ -218,7 +215,7 @@ class Follower(Copier):
             remedy = "another database"
             if "table" in spec.sink[0]:
                 option = "--schema public " * reads_all_schemas(spec.source)
-                remedy = f"a schema, as in {option}--sink-table copy.{PLACEHOLDER}"
+                remedy = f"a schema, as in {option}--sink-table copy.{STREAM_PLACEHOLDER}"
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._options.reload:
             raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")

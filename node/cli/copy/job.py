@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from collect_node.platform import find_unsupported
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
@@ -39,7 +40,7 @@ from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
-from node.spec.streams import PLACEHOLDER, name_stream_folder
+from node.spec.streams import name_stream_folder
 from node.systems import find_table_option
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
@@ -273,7 +274,7 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
         return path
     suffix, compression = addresses.split_suffix(path)
     is_single = is_moved and section.get("plugin") in FILE_PLUGINS and suffix in addresses.SUFFIXES
-    if "://" in path or "{stream}" in path.rpartition("/")[2] * is_single:
+    if "://" in path or STREAM_PLACEHOLDER in path.rpartition("/")[2] * is_single:
         if is_single and compression:
             raise UsageError(f"sink {path}: only a single local file can be compressed; remove {compression}")
         if "://" in path:
@@ -348,9 +349,9 @@ def _choose_shards(table: Table) -> int | None:
 def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
     """Digest what is copied. It is the same for one table and for all, as long as each keeps its name in the sink."""
     source: dict[str, Any] = task.spec.source
-    is_lake = PLACEHOLDER in str(source.get("path"))
+    is_lake = STREAM_PLACEHOLDER in str(source.get("path"))
     table_option = find_table_option(source["plugin"])
-    table = source.get(table_option) or (is_lake and source.get("stream")) or PLACEHOLDER
+    table = source.get(table_option) or (is_lake and source.get("stream")) or STREAM_PLACEHOLDER
     names = [sink.get(find_table_option(sink["plugin"]) or "table") or str(sink.get("path")) for sink in task.spec.sink]
     keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
     is_renamed = (is_lake or table_option) and not keeps_names
@@ -362,7 +363,7 @@ def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
 
 def _keeps_name(table: str, destination: str, sink: Table) -> bool:
     """Check whether a table or folder is named after the source table. Single files have their own receipts."""
-    folder = table if table == PLACEHOLDER else name_stream_folder(sink, table)
+    folder = table if table == STREAM_PLACEHOLDER else name_stream_folder(sink, table)
     return destination == table or destination.endswith(f"/{folder}") or bool(files.find_target(destination))
 
 

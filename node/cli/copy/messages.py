@@ -8,7 +8,6 @@ from collect_node.schema.tasks import ProblemItem
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import FAILED, CommandError, format_json, sanitize_text
 
-INTERRUPTED = 130
 _ARGUMENTS = {
     "/source/url": "source", "/source/path": "source", "/sink/url": "sink", "/sink/path": "sink",
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",

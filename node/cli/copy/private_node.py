@@ -52,8 +52,6 @@ from state.storage.archive import compress_facts
 if TYPE_CHECKING:
     from node.membership.membership import Membership
 
-MESH_ID = PRIVATE_MESH_ID
-"""The same for all copies, so that the identity in a sink shows which source a copy has read."""
 INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""
 
@@ -127,7 +125,7 @@ class PrivateNode(LocalNode):
         self._registry = registry
         self._task = task
         self._key = key
-        self.request = hash_request(MESH_ID, key)
+        self.request = hash_request(PRIVATE_MESH_ID, key)
         self.changed = asyncio.Event()
 
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
@@ -137,7 +135,7 @@ class PrivateNode(LocalNode):
         self._roots = build_roots(self.config)
         self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
         self._open_storage(start)
-        self.core.scheduler.mesh_id = MESH_ID
+        self.core.scheduler.mesh_id = PRIVATE_MESH_ID
         self.url = ""
         self._runner = await self._start_runner(stack)
         self.health = self._create_health()

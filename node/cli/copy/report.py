@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self, get_args
 
+from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.cli.copy.files import shorten_paths
@@ -177,7 +178,7 @@ def add_run(
         result.warnings += _describe_rejections(letters, names_tables=bool(statuses))
     if letters and not task.run.records.dead:
         result.warnings.append(
-            f"earlier calls have rejected {_count_rows(len(letters))}; see {result.dead_letters_file}"
+            f"earlier calls have rejected {format_count(len(letters), 'row')}; see {result.dead_letters_file}"
         )
 
 
@@ -189,10 +190,6 @@ def _describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: boo
         place = f"{abbreviate_names(tables)}: " if names_tables else ""
         lines.append(f"{place}{count:,} rejected: {reason}")
     return lines
-
-
-def _count_rows(count: int) -> str:
-    return f"{count:,} row{'s' * (count != 1)}"
 
 
 def describe_differences(result: CopyResult) -> list[str]:
@@ -234,7 +231,7 @@ def print_summary(result: CopyResult) -> None:
     lines += [f"warning: {text}" for text in result.describe_changed_values()]
     if result.dead_letters:
         verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
-        lines.append(f"{_count_rows(result.dead_letters)} {verb}; see {result.dead_letters_file}")
+        lines.append(f"{format_count(result.dead_letters, 'row')} {verb}; see {result.dead_letters_file}")
     elif result.error and result.dead_letters_file:
         lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
     if result.overlaps and result.rows:
@@ -250,9 +247,8 @@ def print_summary(result: CopyResult) -> None:
         copied = [table for table in tables if not table.error]
         several = f" of {len(copied)} table{'s' * (len(copied) != 1)}" if len({t.name for t in tables}) > 1 else ""
         resumed = " (continued after an interruption)" if result.resumed else ""
-        lines.append(
-            f"Copied {_count_rows(result.rows)}{several} to {result.destination} in {result.seconds:.1f} s{resumed}"
-        )
+        rows = format_count(result.rows, "row")
+        lines.append(f"Copied {rows}{several} to {result.destination} in {result.seconds:.1f} s{resumed}")
     lines += describe_differences(result)
     if result.error:
         lines += f"error: {result.error.message}".split("\n")

@@ -35,16 +35,16 @@ from node.cli.copy.arguments import (
     split_by_table,
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
-from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message, translate_null_remedy
+from node.cli.copy.messages import CopyFailed, translate_message, translate_null_remedy
 from node.cli.copy.receipts import note_saved_task, read_receipt
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import choose_task_name, list_mesh_steps, relate_paths
 from node.cli.copy.workers import start_workers
-from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
+from node.cli.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.cli.inputs import confirm_losses
 from node.cli.output import print_result
-from node.cli.passwords import describe_password_sources, prompt_password
+from node.cli.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
 from node.cli.spec_files import read_specs
 from node.files import CannotStart, OutdatedDirectory
 from node.logs import keep_only_critical_logs, report_loop_error
@@ -57,8 +57,6 @@ from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
-
-MAX_PROMPTS = 3
 
 
 def run_plain_copy(source: str, sink: str) -> int:

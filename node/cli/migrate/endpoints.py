@@ -12,7 +12,7 @@ from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.files import detect_database_format
 from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.failures import CommandError, UsageError, format_json
-from node.cli.passwords import describe_password_sources, prompt_password
+from node.cli.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
 from node.cli.tasks.trial import open_job
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import build_trial_job
@@ -25,10 +25,10 @@ from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema
 from plugins.structure.planning import explain_unsupported_pair
+from plugins.table_names import INTERNAL_PREFIX
 
 STATEMENT_SECONDS = 86_400
 """The longest timeout that a connection can have. Building one index of a large table may take hours."""
-MAX_PROMPTS = 3
 _SYSTEMS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
 
 
@@ -144,7 +144,7 @@ class Endpoints:
     ) -> CopyArguments:
         """Return the arguments that copy, or compare, these tables of the source. All but `upserted` are replaced."""
         others = [glob.escape(name) for name in self.source_tables if name not in tables]
-        settings = {"name": "migration", "source.exclude": ["_collect_*", *others]}
+        settings = {"name": "migration", "source.exclude": [f"{INTERNAL_PREFIX}*", *others]}
         return self._format_arguments(self._list_table_settings(record, tables, upserted) | settings)
 
     def format_follow(self, record: MigrationRecord, *, watches: bool = False) -> CopyArguments:

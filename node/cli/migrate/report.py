@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import shlex
-import shutil
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -13,8 +12,8 @@ from typing import Self
 from collect_node.platform.terminal import discard_keys, has_keyboard
 from collect_node.plurals import format_count
 from node.cli.copy.files import shorten_paths
-from node.cli.copy.follower import STATUS_SECONDS
 from node.cli.failures import sanitize_text
+from node.cli.status_line import STATUS_SECONDS, overwrite_status
 from plugins.definitions import abbreviate_names
 from plugins.migration.record import MigrationRecord, MigrationReport
 from plugins.structure.plan import LEAVE_OUT, Finding
@@ -71,8 +70,7 @@ class StepDisplay:
 
     def _overwrite_line(self, text: str) -> None:
         if sys.stderr.isatty():
-            with contextlib.suppress(OSError):
-                print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+            overwrite_status(text)
 
 
 @contextlib.contextmanager

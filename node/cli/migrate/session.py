@@ -10,9 +10,9 @@ import msgspec
 
 from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.losses import Loss
-from node.cli.copy.messages import INTERRUPTED, translate_message
+from node.cli.copy.messages import translate_message
 from node.cli.copy.session import run_until_signal
-from node.cli.failures import FAILED, OK, CommandError, UsageError
+from node.cli.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.cli.inputs import confirm_losses
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine

@@ -24,7 +24,10 @@ UNLEASED_KINDS = (
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
-"""The mesh id of the private node of `collect copy`. Every other mesh has a random one."""
+"""The mesh id of the private node of `collect copy`. Every other mesh has a random one.
+
+It is the same for all copies, so that the identity in a sink shows which source a copy has read.
+"""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
 SNAPSHOT_LOST = "snapshot-lost"

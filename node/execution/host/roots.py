@@ -21,12 +21,12 @@ from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
 from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from node.logs import get_logger
+from node.spec.model import DEFAULT_ROOT
 
 if TYPE_CHECKING:
     from node.config.config import Config
 
 
-DEFAULT_ROOT = "default"
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 from urllib.parse import unquote
 
 from collect_node.plugin import CollectError
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugins import JobPlugins
 from node.spec import streams
@@ -30,9 +31,9 @@ async def find_stale_copies(
     if issubclass(plugins.read_sink_options(index)[0], ListsCopies):
         pattern = str(table.get(find_table_option(table["plugin"])))
         may_be_stale = stored is None or not known.issuperset(_extract_stream_names(pattern, stored))
-        copies = await _list_copies(plugins, index) if streams.PLACEHOLDER in pattern and may_be_stale else ()
+        copies = await _list_copies(plugins, index) if STREAM_PLACEHOLDER in pattern and may_be_stale else ()
         names = {*_extract_stream_names(pattern, copies)} - known
-    elif str(table.get("path")).rstrip("/").endswith(f"/{streams.PLACEHOLDER}"):
+    elif str(table.get("path")).rstrip("/").endswith(f"/{STREAM_PLACEHOLDER}"):
         folders = await _list_folders(plugins, index, str(table["path"]).rstrip("/").rpartition("/")[0])
         expected = {streams.name_stream_folder(table, name) for name in known}
         mark = streams.name_stream_folder(table, "/")[0]
@@ -44,7 +45,7 @@ async def find_stale_copies(
 
 
 def _extract_stream_names(pattern: str, tables: Collection[str]) -> Iterator[str]:
-    prefix, placeholder, suffix = pattern.partition(streams.PLACEHOLDER)
+    prefix, placeholder, suffix = pattern.partition(STREAM_PLACEHOLDER)
     for table in tables:
         if placeholder and table.startswith(prefix) and table.endswith(suffix):
             yield table.removeprefix(prefix).removesuffix(suffix)

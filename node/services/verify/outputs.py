@@ -18,10 +18,11 @@ from node.core.machine import Core
 from node.core.scheduling.eligibility import explain_missing_roots
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.execution.host.roots import DEFAULT_ROOT, FolderRoots, split_root
+from node.execution.host.roots import FolderRoots, split_root
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import SlotHashes, TaskOutputs
 from node.spec.companions import is_companion_name
+from node.spec.model import DEFAULT_ROOT
 from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
 from plugins.registry import Registry

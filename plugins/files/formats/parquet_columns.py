@@ -17,9 +17,7 @@ from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.values import convert_value
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
-"""It can grow to the 20 decimal places of a quotient in PostgreSQL within `COMMON_DIGITS`."""
-COMMON_DIGITS = 38
-"""The highest precision that DuckDB, Spark and Trino read as a decimal."""
+"""It can grow to the 20 decimal places of a quotient in PostgreSQL within `types.MAX_COMMON_PRECISION`."""
 MAX_DIGITS = 76
 """The highest precision that Arrow can write."""
 _LARGE = "int64 large"
@@ -86,7 +84,7 @@ def choose_type(source: Type) -> Type:
 def choose_portable_type(exact: Type) -> Type:
     """Return a type with text in place of the parts that Spark refuses in a Parquet file."""
     has_nanoseconds = exact.kind in ("datetime", "timestamp") and exact.unit == "ns"
-    if exact.kind in ("uuid", "time") or has_nanoseconds or (exact.precision or 0) > COMMON_DIGITS:
+    if exact.kind in ("uuid", "time") or has_nanoseconds or (exact.precision or 0) > types.MAX_COMMON_PRECISION:
         return types.TEXT
     children = tuple(replace(child, type=choose_portable_type(child.type)) for child in exact.children)
     return replace(exact, children=children)
@@ -143,7 +141,7 @@ def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
             digits = max(digits, whole)
             scale = max(scale, fraction)
     if is_new:  # leave room for later values
-        limit = COMMON_DIGITS if digits + scale <= COMMON_DIGITS else MAX_DIGITS
+        limit = types.MAX_COMMON_PRECISION if digits + scale <= types.MAX_COMMON_PRECISION else MAX_DIGITS
         scale = max(scale, min(DEFAULT_DECIMAL.scale, limit - digits))
         digits = max(digits, min((DEFAULT_DECIMAL.precision or 0) - DEFAULT_DECIMAL.scale, limit - scale))
     return Type("decimal", digits + scale, scale)

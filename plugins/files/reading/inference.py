@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from collect_node.plugin import Type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
-from collect_node.plugin.values import MAX_INFERRED_DIGITS, build_converter
+from collect_node.plugin.values import build_converter
 
 NULL_TEXTS = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
 """How R, Excel, databases and Python write a missing value."""
@@ -67,9 +67,11 @@ def _infer_fraction_type(texts: Collection[str]) -> Type:
         if _can_parse(doubtful, build_converter(types.FLOAT64)):
             return types.FLOAT64
     digits = max([len(whole) for whole, _, _ in parts]) + max(scales, default=0) + SPARE_DIGITS
-    if not is_plain or digits > MAX_INFERRED_DIGITS:
+    if not is_plain or digits > types.MAX_COMMON_PRECISION:
         return types.TEXT
-    return Type("decimal", SHORT_DECIMAL_DIGITS if digits <= SHORT_DECIMAL_DIGITS else MAX_INFERRED_DIGITS, max(scales))
+    return Type(
+        "decimal", SHORT_DECIMAL_DIGITS if digits <= SHORT_DECIMAL_DIGITS else types.MAX_COMMON_PRECISION, max(scales)
+    )
 
 
 def _can_parse(texts: Iterable[str], parse: Callable[[str], object]) -> bool:

@@ -31,12 +31,14 @@ from collect_node.plugin import (
 from collect_node.plugin.context import SITE
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.values import to_json_value
 from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
+from plugins.table_names import INTERNAL_PREFIX
 from plugins.tables.sites import SITE_TYPES
 
 if TYPE_CHECKING:
@@ -145,7 +147,7 @@ class TableFitter(SinkPart):
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.site and table is None:
                     await self.schemas.index_sites(plan.table)
-                has_several_tables = "{stream}" in self._context.options.table
+                has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
                 for notice in notices:
                     self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
         if self.schemas.site:
@@ -263,7 +265,7 @@ class TableFitter(SinkPart):
         return [
             replace(field, nullable=field.nullable or (inherited and not plan.standalone))
             for field in fields
-            if not field.name.startswith("_collect_")
+            if not field.name.startswith(INTERNAL_PREFIX)
         ]
 
     async def _create_evolution(
@@ -324,7 +326,7 @@ class TableFitter(SinkPart):
             old = known.get(db.fold_case(column.name))
             if old is None:
                 changes += [column] if column.native else []
-            elif db.fold_case(column.name) not in fixed and not column.name.startswith("_collect_"):
+            elif db.fold_case(column.name) not in fixed and not column.name.startswith(INTERNAL_PREFIX):
                 is_key = column.name in plan.key or column.name in table.primary_key
                 new = replace(column, nullable=old.nullable if partial or is_key else column.nullable)
                 new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)

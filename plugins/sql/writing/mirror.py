@@ -35,6 +35,7 @@ from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.runs import require_position
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     OnDelete,
 )
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition, TableSequence
@@ -44,7 +45,7 @@ from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
+from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, TABLES
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.unique_values import MirrorWriter

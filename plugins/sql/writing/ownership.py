@@ -13,11 +13,10 @@ from collections.abc import Collection, Iterable, Sequence
 from collect_node.plugin import Field, Permanent
 from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT, check_added_values
+from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
-from plugins.sql.writing.state import STREAM_PLACEHOLDER
 from plugins.tables.sites import name_sites_owner
 
 _FIELDS = ("task", "name", "claim", "field")

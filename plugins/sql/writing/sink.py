@@ -51,6 +51,7 @@ from collect_node.plugin.runs import (
     require_position,
 )
 from collect_node.plugin.tables import (
+    STREAM_PLACEHOLDER,
     OnDeleteOption,
     choose_on_delete,
     find_ignored_deletes,
@@ -102,7 +103,6 @@ from plugins.sql.writing.state import (
     POSITIONS,
     PUBLISHED,
     STAGED,
-    STREAM_PLACEHOLDER,
     TABLES,
     TARGETS,
     StateTables,
@@ -111,7 +111,7 @@ from plugins.sql.writing.table_states import StoredTargets
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite
-from plugins.table_names import ALL_SCHEMAS
+from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
@@ -433,7 +433,7 @@ class SqlSink(
         return await find_references(await self._ensure_connected(task), self._schemas, self.options.table)
 
     async def read_definitions(self) -> Definitions:
-        table = None if "{stream}" in self.options.table else self.options.table
+        table = None if STREAM_PLACEHOLDER in self.options.table else self.options.table
         db = await connect_sink_reader(self.context)
         try:
             return await read_selected_definitions(db, self.options.schema, table)
@@ -736,4 +736,4 @@ def _is_table_name(name: str, dialect: Dialect) -> bool:
 
 
 def _list_reserved_prefixes(dialect: Dialect) -> tuple[str, ...]:
-    return (*dialect.reserved_prefixes, "_collect_")
+    return (*dialect.reserved_prefixes, INTERNAL_PREFIX)

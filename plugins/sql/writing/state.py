@@ -28,6 +28,7 @@ from collect_node.plugin.runs import (
     require_current_run,
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row
 from plugins.sql.state_place import StatePlace
 
@@ -48,10 +49,8 @@ _COLUMNS = {
     COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
     IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
-STREAM_PLACEHOLDER = "{stream}"
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
-"""The column of the user's table that has the time of a soft deletion."""
 STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
 NEW_CHECKPOINT = Checkpoint(committed_records=0)

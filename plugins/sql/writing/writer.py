@@ -48,6 +48,7 @@ from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, Schem
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
 from plugins.sql.writing.swap import plan_swap
 from plugins.sql.writing.triggers import warn_of_assignments
+from plugins.table_names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -738,7 +739,7 @@ def name_staging_table(schemas: SchemaManager, task: str, run: str, table: str) 
 
 
 def _name_internal_table(*parts: str) -> str:
-    return "_collect_" + hashlib.blake2b("\0".join(parts).encode(), digest_size=8).hexdigest()
+    return INTERNAL_PREFIX + hashlib.blake2b("\0".join(parts).encode(), digest_size=8).hexdigest()
 
 
 def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, Any]:
@@ -749,7 +750,7 @@ def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, 
 
 
 def is_column_name(name: str) -> bool:
-    return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
+    return bool(name) and name.isprintable() and not name.lower().startswith(INTERNAL_PREFIX)
 
 
 def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[Record], list[Record], Sequence[Record]]:

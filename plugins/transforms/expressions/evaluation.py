@@ -8,7 +8,6 @@ import contextlib
 import datetime as dt
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 import duckdb
@@ -16,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from collect_node.plugin import Field, JsonText, Permanent, Type, arrow, types
+from collect_node.plugin.times import format_interval
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
 from plugins.transforms.expressions import engine
 from plugins.transforms.expressions.binding import (
@@ -335,13 +335,9 @@ def _convert_output(output: pa.ChunkedArray, field: Field) -> Any:
 def _list_values(output: pa.ChunkedArray, kind: Type) -> list[Any]:
     """Return the values of a result of DuckDB in their Python form."""
     if kind == INTERVAL:
-        return [value and _format_interval(*value) for value in output.to_pylist()]
+        return [value and format_interval(*value) for value in output.to_pylist()]
     if kind.kind == "json":
         return [None if text is None else JsonText(text) for text in output.to_pylist()]
     if kind.kind == "uuid":
         return [convert_value(text, kind) for text in output.to_pylist()]
     return arrow.list_python_values(output)
-
-
-def _format_interval(months: int, days: int, nanoseconds: int) -> str:
-    return f"P{months}M{days}DT{Decimal(nanoseconds).scaleb(-9).normalize():f}S"
