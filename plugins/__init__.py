@@ -23,8 +23,9 @@
                  sources and sinks for these four systems
     transforms/  the transforms `fields`, `python` and `schema`
     starter/     the template for `collect plugins new`
-    upstream     stands for a sink of the main mesh in the task of a site
+    site_buffer  stands for a sink of the main mesh in the task of a site
     bench        a source of synthetic records, and a sink that stores nothing
+    apprise_process  sends one alert with Apprise, in a process of its own
 
 The node uses these modules to find and configure any plugin:
 
@@ -36,6 +37,9 @@ The node uses these modules to find and configure any plugin:
 Several plugins share these:
 
     selection  filters records by a range or a cursor, and counts those that it leaves out
+    capabilities  the capabilities that only built-in plugins have
+    option_kinds  the options whose change never makes a task start over
+    snapshots  reads the shards of a full run from one snapshot of the source
     boundary   tracks the rows that have the same value as the cursor of an incremental run
     table_names  qualifies the names of tables with their schemas, and matches them against patterns
     definitions  compares the views, indexes and column types of a copy with those of its source

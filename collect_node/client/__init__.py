@@ -7,6 +7,7 @@ task_files   reads task files
 variables    fills their variables from the environment
 copying      `copy` and `read`
 child        runs `collect copy` in a child process
+functions    lets that child call the functions of this process
 sending      reads the Python data of a `copy` once, and sends it to the child
 rows         turns a row into a dict whose values have the classes of the type system
 profiles     chooses the type of each column from all of its values

@@ -3,7 +3,7 @@
     base          the base classes, and the rules for positions and commits
     capabilities  the optional base classes, such as `Erasable`; `traits` describes a sink by them
     data          records, batches, plans and checkpoints
-    types         the type system; `values` converts values, and `arrow` columns
+    types         the type system; `values` converts values, and `arrow` and `arrow_values` columns
     evolution     fits batches to the columns of a destination
     changes       the batches and positions of change data capture
     copies        reading a destination back and repairing it, for `collect diff`
@@ -16,9 +16,11 @@
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
     system        the URLs of your system, for commands, connections and the page
-    testing       the contract suite, for the tests of your plugin
+    testing       the contract suite, for the tests of your plugin; `table_suite` adds that for table sinks
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
+The node and the client share `functions`, which calls a user's function, `packing`, which encodes values for another
+process, and `embedded`, which stores a small file in an option.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform

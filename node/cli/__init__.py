@@ -6,6 +6,7 @@ the file of each command. The commands are in `copy/`, `diff/`, `migrate/`, `tas
 
     commands        the list of commands
     app             runs a command and returns its exit code
+    completion      `collect completion`, which sets up tab completion
     session         options that all commands share, and the call to a node
     inputs          values, the local configuration, and confirmations
     spec_files      reads task files
@@ -16,6 +17,7 @@ the file of each command. The commands are in `copy/`, `diff/`, `migrate/`, `tas
     hosts           the server that a source or sink names, and its private addresses
     startup         waits for a node that is starting on this host
     output          prints tables, JSON, CSV and warnings
+    status_line     the line of status of a long command
     failures        exit codes, errors of commands, and problems as text
 
 `node_flags` has the flags of `collect-node`.

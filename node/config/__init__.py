@@ -2,6 +2,7 @@
 
     config    declares every key; checks the rules between keys; loads the configuration
     stores    declares the sections `[stores.NAME]`
+    credentials  declares the sections `[credentials.NAME]`
     keys      reads the declarations, and writes the example file from them
     sources   decides which source of a value wins, and finds the line to name in an error
     values    parsers for single values

@@ -11,6 +11,7 @@
     site_rules      adds `_site` to a batch, and refuses what a site may not send
     stopped_tables  leaves out the table of a site that the sink refuses
     spool           keeps the rest of a large transaction until its commit has arrived
+    pacing          shares a worker's event loop between the sites that deliver to it
     traits          what a site is told about a sink
 
 `node.services.sink_sessions` carries the sessions, and `node.services.site_uplink` keeps and forwards the buffer.

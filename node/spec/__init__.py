@@ -17,6 +17,16 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     edits        applies later changes to a spec, and merges concurrent ones
     masks        keeps the masks and dropped fields of an edit that lost a conflict
     sinks        splits a task with `sinks` into several; says where a sink writes
+    streams      decides how each stream is collected, and narrows a spec to one stream
+    stream_rules checks `[streams]`, `combine_streams` and the use of `{stream}`
+    steps        checks `[[steps]]`
+    dependencies orders tasks by their `after`, and finds cycles
+    functions    decides which Python functions a task may run
+    connections  checks a named connection, and decides what a task may do with it
+    connector_config  checks the `config` of a connector against its JSON Schema
+    sites        checks what is special about a task with `sites`
+    companions   defines the hidden task that compares a source with its sinks
+    endpoints    describes in a few words where a task reads and writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates
     toml         reads a task in TOML

@@ -7,6 +7,7 @@
     queries      the filters that cut a collection into shards and select documents
     source       reads a collection by ranges of `_id`
     incremental  fixes the upper bound of an incremental run
+    snapshot     reads all collections of a full run at one cluster time
     changes      follows the change stream of a database, and loads its collections
     events       turns its events into changes with the values of their time
     server       checks that a server and its collections can be followed
@@ -16,9 +17,10 @@
     validation   fits records to the validator of the user's collection
     mirror       writes the changes of several tables, as a mirror or a history
     staging      holds the records of a run until it is published
+    sites        a collection that the sites of a task share
+    copies       reads a collection back, and repairs some of its documents
     verify       reports which runs and records the database still has
 
-May import the modules directly below `plugins`, and `plugins.changes`.
- The driver is imported when a plugin connects, because it takes 150 ms
-and 6 MB.
+May import the modules directly below `plugins`, and `plugins.changes`. The driver is imported when a plugin connects,
+because it takes 150 ms and 6 MB.
 """

@@ -6,6 +6,7 @@
     expressions its conditions and computed columns, in SQL
     nesting     flattens objects, and notices names that lead into one
     json_forms  the JSON form of typed values, which these steps work on
+    hash_texts  the text that is hashed for a value, which is the same from every source
     columns     the same steps on Arrow columns
 
     python         calls a function of the user

@@ -9,6 +9,7 @@
     versions           leaves out the records that are older than the row with their key
     filtered_rows      finds the rows that have left the filter of an incremental task
     mirror_counts      notices that others have added rows to a mirror, or have emptied it
+    mirror_alterations passes schema changes to the sinks that can apply them without a load
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop
     stored_rows        reads back what a sink holds

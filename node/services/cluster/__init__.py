@@ -6,5 +6,6 @@ tenant_view.py   the same as a tenant sees it
 health.py        one verdict on the mesh, with remedies
 verdict.py       one verdict on the data: is it complete and fresh?
 metrics.py       the numbers for Prometheus
+placement.py     /v1/placement: which node schedules which tasks
 nodes.py         /v1/nodes: pauses, resumes, drains and forgets a node
 """

@@ -2,5 +2,9 @@
 
 `records` is what all members share. `directory` authenticates and limits sites, and `listener` is the port that they
 dial. `catalog` knows the tasks with `sites`, and `sightings` the reports. `exchange` has the routes for sites, and
-`routes` those for users. A mesh without sites opens no port and sends no message for them.
+`routes` those for users. `deliveries` takes their buffers, and `sealed_errors` hides the errors of a delivery from
+them. `problems` decides what is wrong with a site, `views` describes it for users, and `overview` for the other
+services. `service` joins these parts, and `settings` configures them.
+
+A mesh without sites opens no port and sends no message for them.
 """

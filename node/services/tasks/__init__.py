@@ -1,5 +1,6 @@
 """Tasks: create, list, read, change and export them.
 
+service.py       joins these parts
 submit.py        creates tasks
 bulk_routes.py   creates many tasks from one request
 group_commit.py  stores single submits that arrive together as one batch
@@ -10,12 +11,21 @@ listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 timeline.py      lists what has happened to a task
 control.py       changes tasks
+control_options.py  the arguments of these changes
+editing.py       says what a new spec would do
+losses.py        decides what a change would destroy
+backfill.py      finds the gaps between the ranges of a task
+task_text.py     converts a task between JSON and TOML
+site_commands.py turns actions on a task with `sites` into commands for them
+site_summaries.py  adds the state of its sites to such a task
+assigned.py      at a site: creates and changes the tasks that the main mesh has assigned
 diffs.py         starts a comparison of source and sink, and reads its result
 companions.py    keeps the hidden tasks that run these comparisons
 dependencies.py  reads the tasks that `after` names, and refuses cycles
 export.py        streams the published rows
 transfer.py      exports and imports tasks with their runs, for a move or a restore
 dead_letters.py  stores the dead letters of a shard
+letter_causes.py groups dead letters by their cause
 replicas.py      finds a task, and chooses the replica that answers
 store.py         reads and writes tasks on a replica
 

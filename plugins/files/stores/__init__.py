@@ -3,6 +3,8 @@
     address       tells from a path whether it names a folder below a root, a bucket, or a URL
     inputs        finds the files that a path matches, and the members of zip archives
     compression   detects how a file is compressed, and decompresses it
+    zstd          reads and writes Zstandard
+    tar           lists and opens the members of tar archives
     charset       recodes text whose encoding is not based on ASCII, such as UTF-16
     schemes       the URL schemes of the remote stores
     bucket        connects to a bucket of S3, Azure or GCS, and finds and reads its files
