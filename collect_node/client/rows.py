@@ -10,7 +10,8 @@ import ipaddress
 import sqlite3
 import sys
 import uuid
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from pathlib import PurePath
 from typing import Any
@@ -32,15 +33,27 @@ class NanosecondText(str):
 
 
 def to_mapping(row: object) -> Mapping[Any, Any] | None:
-    """Return the fields of a mapping, a named tuple, a dataclass or a row of sqlite3; None for anything else."""
+    """Return the fields of a mapping, a named tuple, a dataclass or a row of sqlite3; None for anything else.
+
+    Raises ValueError if a name occurs twice, as it may in the rows of a join.
+    """
     if isinstance(row, Mapping):
         return row
     if isinstance(row, sqlite3.Row):
-        return dict(row)
+        names = row.keys()
+        return _require_all_columns(dict(zip(names, row, strict=True)), names)  # a look-up by name would ignore case
     if dataclasses.is_dataclass(row) and not isinstance(row, type):
         return {field.name: getattr(row, field.name) for field in dataclasses.fields(row)}
     as_dict = getattr(row, "_asdict", None)
-    return as_dict() if as_dict else None
+    return _require_all_columns(as_dict(), getattr(row, "_fields", ())) if as_dict else None
+
+
+def _require_all_columns(fields: Mapping[str, Any], names: Sequence[str]) -> Mapping[str, Any]:
+    if len(fields) < len(names):
+        for name, count in Counter(names).items():
+            if count > 1:
+                raise ValueError(f"two columns are named {name!r}; rename one of them with AS")
+    return fields
 
 
 def normalize_row(row: Mapping[Any, Any]) -> Record:

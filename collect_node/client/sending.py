@@ -179,9 +179,16 @@ class _DataSender:
             self._add_frame(item)
         else:
             for row in item if isinstance(item, list) else [item]:
-                if (fields := to_mapping(row)) is None:
-                    raise self._build_row_error(f"it is of the class {type(row).__name__}; give a dict for each row")
-                self._add_row(fields)
+                self._add_row(self._read_fields(row))
+
+    def _read_fields(self, row: object) -> Mapping[Any, Any]:
+        try:
+            fields = to_mapping(row)
+        except ValueError as error:
+            raise self._build_row_error(str(error)) from None
+        if fields is None:
+            raise self._build_row_error(f"it is of the class {type(row).__name__}; give a dict for each row")
+        return fields
 
     def _add_row(self, row: Mapping[Any, Any]) -> None:
         try:

@@ -17,8 +17,10 @@ from zoneinfo import ZoneInfo
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import sqlalchemy
 
 from collect_node import CopyFailed, InvalidInput, copy
+from collect_node.client.rows import to_mapping
 from collect_node.client.sending import CHUNK_ROWS
 from tests.node.client.data.conftest import list_leftovers
 
@@ -128,6 +130,20 @@ def read_lines(folder: str) -> list[tuple[Any, ...]]:
 def test_other_objects_are_refused(data: Any, message: str) -> None:
     with pytest.raises(InvalidInput, match=message):
         copy(data, "rows.parquet")
+
+
+def test_the_rows_of_a_join_lose_no_column() -> None:
+    join = "SELECT 1 AS id, 2 AS id"
+    with contextlib.closing(sqlite3.connect(":memory:")) as db:
+        db.row_factory = sqlite3.Row
+        assert to_mapping(db.execute("SELECT 1 AS id, 2 AS ID").fetchone()) == {"id": 1, "ID": 2}
+        with pytest.raises(InvalidInput, match="row 1: two columns are named 'id'"):
+            copy(db.execute(join).fetchall(), "rows.parquet")
+    assert not Path("rows.parquet").exists()
+    with sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool).connect() as connection:
+        row = connection.exec_driver_sql(join).one()
+    with pytest.raises(ValueError, match="two columns are named 'id'"):
+        to_mapping(row)
 
 
 @pytest.mark.parametrize("as_table", [False, True])
