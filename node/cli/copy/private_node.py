@@ -147,6 +147,7 @@ class PrivateNode(LocalNode):
         self._store = TaskStore(self._host)
         self._background = BackgroundTasks()
         stack.push_async_callback(self._background.stop)
+        stack.push_async_callback(self._drain_jobs)
         self._host.rpc.on_unknown_call = self._start_mesh_services
         (self._submission,) = user_facts.split_submit(
             [self._task.data], tenant=self._task.tenant, key=self._key, region=self.config.node.region,
@@ -154,6 +155,11 @@ class PrivateNode(LocalNode):
         )  # fmt: skip
         self._task_id = self._submission.ids[0]
         return start
+
+    async def _drain_jobs(self) -> None:
+        """End the jobs while the core still takes their reports, so that the summary counts their last commits."""
+        await self._runner.close()
+        await asyncio.sleep(0)  # the driver passes reports on at the end of a turn of the loop
 
     def _start_mesh_services(self) -> None:
         """Start the services that few copies need, unless they are running."""

@@ -136,6 +136,7 @@ def test_a_mirror_says_why_it_waits_and_commits_at_ctrl_c(postgresql_logical: st
     with follow_source(shop, "delta:mirror", "--table", "t", "--set", "sink.rewrite_gb_per_day=0.01"):
         updated = update_until_waiting(shop, lambda: "wait until" in LOG.read_text())
     assert sum_mirror_values() == updated
+    assert f"wrote {12000 + updated:,} rows and changes" in LOG.read_text()
 
 
 @pytest.mark.slow
