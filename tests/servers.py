@@ -418,7 +418,9 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
         )
         rules = data / "pg_hba.conf"
         rules.write_text(f"host all locked,renewed 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
-    command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-c", "fsync=off", *flags]
+    # Autovacuum would visit each of the hundreds of scratch databases every minute, which takes a third of a core.
+    command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-cfsync=off", "-cautovacuum=off"]
+    command += flags
     ready = [str(Path(server).with_name("pg_isready")), "-h", "127.0.0.1", "-p", str(port)]
     with run_server(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):
         yield f"postgresql://postgres@127.0.0.1:{port}"
