@@ -52,6 +52,7 @@ SCENARIOS = (
     "tests/sim/test_regions",
     "tests/sim/test_simulation.py",
 )
+MAX_FAILURE_CHARS = 2000
 TEST_INDEX = pytest.StashKey[int]()
 
 
@@ -98,6 +99,12 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     report = yield
     _fail_if_skipped(report)
     return report
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """CI prints each failure at once, since a run that reaches its time limit prints no summary."""
+    if REQUIRE_ALL and report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(f"\nFAILED {report.nodeid}\n{report.longreprtext[-MAX_FAILURE_CHARS:]}", flush=True)
 
 
 @pytest.hookimpl(wrapper=True)

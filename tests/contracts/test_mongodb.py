@@ -121,6 +121,7 @@ async def test_ids_of_mixed_types_are_all_read(mongodb: str, database: Database[
 
 
 @pytest.mark.parametrize("mode", sorted(MongoSink.modes))
+@pytest.mark.campaign("append")
 async def test_the_sink_meets_the_contract(mongodb: str, database: Database[dict[str, Any]], mode: str) -> None:
     def target(name: str) -> SinkTarget:
         def stored() -> list[Record]:

@@ -89,6 +89,7 @@ def generate_workload(seed: str) -> str:
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "jsonl", "csv"])
+@pytest.mark.campaign("jsonl", "csv")
 async def test_each_table_gets_a_folder(task: Replication, suffix: str) -> None:
     folder = task.mesh.root / "out"
     await task.run_task(SMALL_BANK.replace("n % 2 * 100", "1 + n % 2 * 100"), sink={"plugin": suffix, "path": "out"})
@@ -160,6 +161,7 @@ async def test_a_history_is_replayed_erased_and_exported(task: Replication) -> N
     assert json.loads(exported.read_text()).keys() >= {"id", "_change", "_table", "_sequence"}
 
 
+@pytest.mark.campaign
 async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: str, tmp_path: Path) -> None:
     chance = random.Random(29)
     async with start_replication(postgresql_logical, tmp_path, "abc") as task:
@@ -197,6 +199,7 @@ async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: s
         )
 
 
+@pytest.mark.campaign("azurite", "sshd")
 async def test_a_bucket_holds_a_history(task: Replication, remote: Place, tmp_path: Path) -> None:
     name, ((option, table),) = uuid.uuid4().hex, remote.tables.items()
     (key,) = table.keys() & {"secret_key", "account_key", "private_key"}
@@ -209,6 +212,7 @@ async def test_a_bucket_holds_a_history(task: Replication, remote: Place, tmp_pa
 
 
 @pytest.mark.parametrize("key", ["{stream}", "all"])
+@pytest.mark.campaign("all")
 async def test_redis_lists_hold_a_history(task: Replication, redis: str, key: str) -> None:
     prefix = uuid.uuid4().hex
     with pytest.raises(ProblemError, match="use stream or list"):

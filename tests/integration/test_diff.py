@@ -279,6 +279,7 @@ async def test_an_idle_task_catches_up_and_a_paused_one_says_so(task: Replicatio
     assert (stream.extra, "the task is paused" in stream.notes[0]) == (1, True)
 
 
+@pytest.mark.campaign
 async def test_a_comparison_survives_a_node_and_stays_in_its_tenant(postgresql_logical: str, tmp_path: Path) -> None:
     async with start_replication(postgresql_logical, tmp_path, "abc") as task:
         await task.change_source(USERS)

@@ -305,7 +305,7 @@ async def test_a_mirror_in_mongodb_is_exact(task: Replication) -> None:
 
 
 @pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
-@pytest.mark.campaign("soft_delete")
+@pytest.mark.campaign
 async def test_postgresql_is_mirrored_in_mongodb(task: Replication, postgresql_logical: str, on_delete: str) -> None:
     source, chance = ScratchDatabase(postgresql_logical), random.Random(0)
 

@@ -123,6 +123,7 @@ def generate_transaction(chance: random.Random, image: str = "FULL") -> str:
     return f"SET binlog_row_image = {image}; BEGIN; {body}; {end}"
 
 
+@pytest.mark.campaign("mariadb")
 async def test_generated_transactions_arrive_without_a_load(task: Replication) -> None:
     chance = random.Random(1)
     await task.run_task(BANK)
@@ -131,6 +132,7 @@ async def test_generated_transactions_arrive_without_a_load(task: Replication) -
         assert "loaded again" not in await task.run_task(f"{script}; FLUSH BINARY LOGS")
 
 
+@pytest.mark.campaign("mysql8")
 async def test_a_table_in_use_is_loaded_and_shows_whole_transactions(task: Replication) -> None:
     chance, sums = random.Random(2), set[int]()
     task.change_source(BANK)
@@ -146,6 +148,7 @@ async def test_a_table_in_use_is_loaded_and_shows_whole_transactions(task: Repli
     assert sums == {ACCOUNTS * 100}
 
 
+@pytest.mark.campaign("mariadb")
 async def test_ddl_is_applied_or_leads_to_a_load(task: Replication) -> None:
     cheap = ["added", "indexed", "emptied", "untouched"]
     loaded = ["filled", "moved", "renamed", "swapped", "ghost", "rekeyed", "pingpong", "relabelled", "exchanged"]
@@ -184,6 +187,7 @@ async def test_ddl_is_applied_or_leads_to_a_load(task: Replication) -> None:
     assert "table ghost is loaded again, because of the statement RENAME TABLE" in said
 
 
+@pytest.mark.campaign("mysql8")
 async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> None:
     await task.run_task(
         """CREATE TABLE p (id int PRIMARY KEY, v int); INSERT INTO p VALUES (1, 1), (2, 2), (3, 3);
@@ -203,6 +207,7 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
     await task.run_task("DELETE FROM q WHERE id = 9; ALTER TABLE c DROP FOREIGN KEY c_ibfk_1")
 
 
+@pytest.mark.campaign("mariadb")
 async def test_a_dropped_table_says_whether_its_copy_lacks_changes(task: Replication) -> None:
     await task.run_task("CREATE TABLE read_ (id int PRIMARY KEY); CREATE TABLE unread LIKE read_")
     await task.run_task(
@@ -216,6 +221,7 @@ async def test_a_dropped_table_says_whether_its_copy_lacks_changes(task: Replica
     assert {at.name: "last changes" in (at.reason or "") for at in changes.tables} == {"read_": False, "unread": True}
 
 
+@pytest.mark.campaign("mysql8")
 async def test_prepared_transactions_arrive_when_they_commit(task: Replication) -> None:
     task.change_source("CREATE TABLE t (id int PRIMARY KEY, v int)")
     with contextlib.ExitStack() as stack:
@@ -237,6 +243,7 @@ async def test_prepared_transactions_arrive_when_they_commit(task: Replication) 
     assert "too large to be held" in await task.run_task(xa)
 
 
+@pytest.mark.campaign("mysql8")
 async def test_columns_get_a_wider_type_when_their_values_need_it(server: str, tmp_path: Path) -> None:
     async with start_replication(server, server, tmp_path) as task:
         await task.run_task(
@@ -264,6 +271,7 @@ async def test_a_trial_names_each_missing_privilege(task: Replication) -> None:
 
 
 @pytest.mark.parametrize("run_server", [run_mariadb, run_mysql])
+@pytest.mark.campaign("run_mysql")
 async def test_a_restart_and_a_failover_continue_but_a_new_log_stops(
     run_server: Callable[..., Any], postgresql: str, tmp_path: Path
 ) -> None:
@@ -299,6 +307,7 @@ async def test_a_restart_and_a_failover_continue_but_a_new_log_stops(
             assert task.list_differences() == {}
 
 
+@pytest.mark.campaign("mariadb")
 async def test_an_invisible_primary_key_is_the_key_of_the_mirror(server: str, tmp_path: Path) -> None:
     """The copy of `prepared` has the definition of its source, as a dump would create it."""
     async with start_replication(server, server, tmp_path) as task:

@@ -311,6 +311,7 @@ async def test_mistakes_are_explained(client: AsyncClient) -> None:
     assert "set placement in [source] or [sink]" in await explain({"sink": sink | {"path": "onlyb:never"}, **AT_A})
 
 
+@pytest.mark.campaign
 async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(
     postgresql_logical: str, tmp_path: Path
 ) -> None:

@@ -186,6 +186,7 @@ async def test_duckdb_finds_rows_by_values_of_all_types(task: Replication) -> No
 
 
 @pytest.mark.parametrize("system", ["mariadb", "sqlite", "duckdb"])
+@pytest.mark.campaign("sqlite", "duckdb")
 async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.FixtureRequest, system: str) -> None:
     other = ScratchDatabase(request.getfixturevalue(system)) if system == "mariadb" else None
     sink = {
@@ -478,6 +479,7 @@ async def test_transforms_apply_to_deletes_and_to_rows_that_leave_a_filter(task:
 @pytest.mark.parametrize(
     ("on_delete", "alive"), [("keep", "_change <> 'delete'"), ("soft_delete", "_deleted_at IS NULL")]
 )
+@pytest.mark.campaign("keep-*")
 async def test_deleted_rows_can_stay(task: Replication, on_delete: str, alive: str) -> None:
     chance, query = random.Random(on_delete), "SELECT id, balance, photo FROM accounts"
     await task.run_task(BANK, {"tables": ["accounts"]}, sink={**task.build_spec()["sink"], "on_delete": on_delete})
@@ -545,6 +547,7 @@ async def test_a_mirror_with_foreign_keys_and_a_refused_row(task: Replication) -
     assert count_rows(task.sink, "SELECT id FROM a") == {(7,): 1, (9,): 1}
 
 
+@pytest.mark.campaign
 async def test_a_load_resumes_and_the_server_restarts(tmp_path: Path) -> None:
     chance = random.Random(3)
     with tempfile.TemporaryDirectory() as folder, Server(folder, run_postgresql, "-c", "wal_level=logical") as server:

@@ -190,6 +190,7 @@ async def test_a_source_cannot_change_the_position_that_it_resumes_from() -> Non
 
 
 @pytest.mark.parametrize("server_name", ["postgresql_logical", "mysql8"])
+@pytest.mark.campaign("mysql8")
 async def test_a_rename_to_a_known_name_lifts_no_mask(task: Follower) -> None:
     for name, text in {"people": "secret", "swapped": "secret", "slow": "secret", "archive": "", "other": ""}.items():
         task.change_source(f"CREATE TABLE {name} (id int PRIMARY KEY, a text, b text)")
@@ -239,6 +240,7 @@ class Migrations:
 
 
 @pytest.mark.parametrize("server_name", ["postgresql_logical", "mariadb"])
+@pytest.mark.campaign("postgresql_logical")
 async def test_a_running_task_follows_generated_migrations(task: Follower) -> None:
     chance = random.Random(3)
     tables = [Migrations(f"t{number}", task.system, chance) for number in range(5)]

@@ -137,6 +137,7 @@ def for_sinks(*kinds: str) -> pytest.MarkDecorator:
 
 
 @for_sinks(*ALL_SINKS)
+@pytest.mark.campaign("mariadb", "mongodb")
 async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyTask) -> None:
     first = copy.add_rows()
     await copy.submit(**INCREMENTAL)
@@ -159,6 +160,7 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
 
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)
+@pytest.mark.campaign("mariadb")
 async def test_missing_records_stop_the_task_but_erased_ones_do_not(copy: CopyTask) -> None:
     copy.add_rows()
     await copy.submit(**INCREMENTAL)
@@ -316,6 +318,7 @@ async def test_shards_that_a_failover_lost_are_repeated(copy: CopyTask) -> None:
 
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)
+@pytest.mark.campaign("mongodb")
 async def test_shards_whose_staged_records_are_gone_are_repeated(copy: CopyTask) -> None:
     await _start_slowly(copy)
     copy.destination.delete_staged()
@@ -339,6 +342,7 @@ async def test_records_that_are_erased_during_a_run_stay_erased(copy: CopyTask) 
 
 
 @for_sinks(*ALL_SINKS)
+@pytest.mark.campaign("mongodb")
 async def test_another_mesh_takes_a_sink_over_only_on_request(copy: CopyTask, meshes: list[RunningNode]) -> None:
     old = copy.add_rows()
     await copy.submit()
@@ -370,6 +374,7 @@ async def test_small_tasks_with_the_same_key_in_another_mesh_are_stopped(
 
 
 @for_sinks(*ALL_SINKS)
+@pytest.mark.campaign("mongodb", "s3")
 async def test_a_mesh_restored_to_an_older_state_stores_nothing_twice(
     copy: CopyTask, meshes: list[RunningNode]
 ) -> None:

@@ -159,6 +159,7 @@ async def wait_for_release(session: Session) -> None:
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb", "mysql8"])
+@pytest.mark.campaign("mariadb")
 async def test_a_run_reads_one_snapshot_or_says_so(server: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with open_accounts(request.getfixturevalue(server)) as (session, source), connect_session(session.url) as writer:
         async with open_bank(tmp_path, source) as bank:
@@ -232,6 +233,7 @@ async def test_a_snapshot_through_pgbouncer(postgresql: str, pgbouncer: str, tmp
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb"])
+@pytest.mark.campaign("mariadb")
 async def test_a_node_dies_during_the_run(server: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """On PostgreSQL the other nodes keep the snapshot. MariaDB loses it, and the run starts again."""
     with open_accounts(request.getfixturevalue(server)) as (session, source), connect_session(session.url) as writer:

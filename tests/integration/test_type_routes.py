@@ -256,6 +256,7 @@ async def copy_table(mesh: Mesh, source: System, sink: System, **more: Any) -> N
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
 @pytest.mark.parametrize("system", Declarations._fields)
+@pytest.mark.campaign("sqlite", "parquet")
 async def test_a_table_keeps_its_values_and_types(request: pytest.FixtureRequest, tmp_path: Path, system: str) -> None:
     rows = generate_rows(random.Random(system))
     async with create_mesh(tmp_path) as mesh:
@@ -273,6 +274,7 @@ async def test_a_table_keeps_its_values_and_types(request: pytest.FixtureRequest
 
 
 @pytest.mark.parametrize("mode", ["full", "incremental"])
+@pytest.mark.campaign("full")
 async def test_mongodb_to_mongodb_is_exact_at_any_depth(mongodb: str, tmp_path: Path, mode: str) -> None:
     chance = random.Random(mode)
     values = [

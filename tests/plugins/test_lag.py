@@ -93,6 +93,7 @@ class WholeShards(random.Random):
 
 
 @pytest.mark.parametrize("kind", ["date", "number"])
+@pytest.mark.campaign("number")
 async def test_each_version_of_a_document_is_stored_once(mongodb: str, tmp_path: Path, kind: str) -> None:
     chance = random.Random(kind)
     with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:

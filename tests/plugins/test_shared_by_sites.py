@@ -141,6 +141,7 @@ def open_collection(url: str, database: Database[Record], id_field: str = "id") 
         *((at, "_id") for at in ("replace", "upsert", "mirror", "history")),
     ],
 )
+@pytest.mark.campaign("replace-_id", "upsert-_id", "marks-id", "history-id")
 async def test_sites_share_a_collection(mode: str, id_field: str, url: str, database: Database[Record]) -> None:
     await check_sites(open_collection(url, database, id_field), mode)
 

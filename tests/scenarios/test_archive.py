@@ -115,6 +115,7 @@ def corrupt_archive(node: Node, change: str) -> None:
         db.commit()
 
 
+@pytest.mark.campaign
 async def test_what_is_damaged_is_taken_from_another_replica(tmp_path: Path) -> None:
     write_rows(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

@@ -80,6 +80,7 @@ async def test_an_old_backup_rejoins_under_a_new_boot(tmp_path: Path) -> None:
         await _wait_until_equal(mesh, ids)
 
 
+@pytest.mark.campaign
 async def test_a_backup_under_a_clock_that_is_behind_stops_and_then_rejoins(tmp_path: Path) -> None:
     """The life after the backup had a boot far ahead of the clock: neither clock nor counter can know it.
 

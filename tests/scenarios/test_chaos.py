@@ -36,6 +36,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, fligh
 
 
 @pytest.mark.parametrize(("fault", "nodes"), FULL if SECONDS else SHORT)
+@pytest.mark.campaign("kill-all-3", "old-backup-3")
 async def test_nothing_is_lost(tmp_path: Path, fault: str, nodes: int) -> None:
     seed = choose_seed()
     seconds = SECONDS or SHORT_SECONDS

@@ -142,6 +142,7 @@ async def test_a_tap_installed_through_one_node_runs_on_a_node_that_joins_later(
 
 
 @pytest.mark.usefixtures("index")
+@pytest.mark.campaign
 async def test_one_command_installs_and_allows_on_a_node_of_your_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -117,6 +117,7 @@ def _flip_bytes(data: bytes, rng: random.Random) -> bytes:
     return bytes(broken)
 
 
+@pytest.mark.campaign
 async def test_damaged_records_are_fetched_again_for_good(tmp_path: Path) -> None:
     """A damaged header is no later version; what was lost, and what lay behind it, comes back for good."""
     rng = random.Random(SEED)

@@ -98,6 +98,7 @@ async def test_a_drain_request_survives_its_receiver_and_a_restart(tmp_path: Pat
         await wait_until(has_slots_again, "c has its slots again")
 
 
+@pytest.mark.campaign
 async def test_a_dead_node_is_forgotten_and_joins_anew(tmp_path: Path) -> None:
     async with Mesh(tmp_path, "abcd") as mesh:
         a, *_, d = mesh.nodes

@@ -59,6 +59,7 @@ async def test_rows_are_exact_with_one_node_killed_and_one_stopped(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("turn", range(max(1, ROUNDS // 2)))
+@pytest.mark.campaign
 async def test_rows_are_exact_with_copy_passed_through(tmp_path: Path, postgres: ScratchDatabase, turn: int) -> None:
     seed = choose_seed(turn)
     print(f"SCENARIO_SEED={seed} CHAOS_ROUNDS=1")

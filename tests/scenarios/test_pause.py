@@ -55,6 +55,7 @@ async def test_the_lone_side_stops_within_the_ttl_and_goes_on_afterwards(tmp_pat
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
+@pytest.mark.campaign
 async def test_the_greater_side_goes_on(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

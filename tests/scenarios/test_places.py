@@ -39,6 +39,7 @@ async def _run_flights(mesh: Mesh, by: int = 0) -> tuple[str, set[str]]:
 
 
 @pytest.mark.parametrize("declared_shared", [False, True])
+@pytest.mark.campaign("True")
 async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(tmp_path: Path, *, declared_shared: bool) -> None:
     """Also where it is declared shared by mistake: a share that is not mounted must not swallow rows."""
     root = tmp_path / "root"
@@ -53,6 +54,7 @@ async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(tmp_path: Path, *,
                 flights.check_published(out, flights.count_expected_rows())
 
 
+@pytest.mark.campaign
 async def test_several_nodes_work_in_a_shared_folder(tmp_path: Path) -> None:
     real = tmp_path / "real"
     flights.copy_source(real)

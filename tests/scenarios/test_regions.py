@@ -142,6 +142,7 @@ async def test_a_region_that_is_cut_off_goes_on_and_merges(tmp_path: Path) -> No
             assert mesh.read_published(name) == list(range(ROWS)), name
 
 
+@pytest.mark.campaign
 async def test_a_dead_region_is_taken_over_and_its_tasks_go_home(tmp_path: Path) -> None:
     async with RegionMesh(tmp_path, delay=0.02) as mesh:
         write_source(mesh.root)

@@ -159,7 +159,7 @@ def servers(system: str) -> Iterator[tuple[Server, Server]]:
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
-@pytest.mark.campaign("mariadb", "mongodb")
+@pytest.mark.campaign("mariadb", "mongodb", "mysql")
 async def test_a_mirror_survives_all_faults(system: str, servers: tuple[Server, Server], tmp_path: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     bank = (MongoBank if system == "mongodb" else SqlBank)(servers[0].url, random.Random(SEED))

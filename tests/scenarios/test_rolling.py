@@ -34,6 +34,7 @@ async def _control_nodes(nodes: list[Node], action: str) -> None:
 
 @pytest.mark.shared
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
@@ -62,6 +63,7 @@ async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> Non
 
 @pytest.mark.shared
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_all_are_restarted_one_after_another(tmp_path: Path) -> None:
     """Nothing is refused that a retry on the next node does not get, and nothing is lost."""
     seed = choose_seed()

@@ -158,6 +158,7 @@ def is_clone_reported(site: Site) -> bool:
     return any("clone" in warning for warning in site.warnings)
 
 
+@pytest.mark.campaign
 async def test_of_two_running_clones_one_is_refused(shop: Shop) -> None:
     original = await shop.open("appended", "replaced", "mirrored")
     clone = await shop.clone(original)

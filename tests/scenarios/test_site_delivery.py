@@ -217,6 +217,7 @@ def is_restore_reported(report: SiteTask) -> bool:
 @pytest.mark.parametrize(
     "source", [SALES, {"plugin": "sql", "connection": "till", "schema": "main"}], ids=["one", "all"]
 )
+@pytest.mark.campaign("one")
 async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[str, Any], tmp_path: Path) -> None:
     site = await shops.open_shop(f"{shops.label}-restored")
     task = await shops.submit("sales", shops.build_sink("{stream}", mode="append"), **INCREMENTAL, source=source)

@@ -289,6 +289,7 @@ async def cause_faults(company: Company) -> None:
                 await fault(table)
 
 
+@pytest.mark.campaign
 async def test_the_warehouse_equals_the_union_of_the_sites(tmp_path: Path) -> None:
     print(f"SCENARIO_SEED={SEED} SITE_CUT_SECONDS={CUT_SECONDS}")
     async with start_company(tmp_path) as company:

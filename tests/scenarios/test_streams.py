@@ -66,6 +66,7 @@ def download_bucket(bucket: Files, folder: Path) -> None:
 
 @pytest.mark.shared
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_five_tables_go_to_parquet_on_s3_incrementally_and_survive_a_kill(
     tmp_path: Path, postgres: ScratchDatabase, bucket: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:

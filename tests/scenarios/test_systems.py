@@ -34,6 +34,7 @@ ITEMS, PAGE = 10_000, 100
 
 @pytest.mark.shared
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
     tmp_path: Path, mysql: ScratchDatabase, mongodb: str, bucket: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def find_largest_log(node: Node) -> Path:
 
 
 @pytest.mark.parametrize("region", ["local", "eu"])
+@pytest.mark.campaign("local")
 async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> None:
     write_rows(tmp_path / "root")
     place = NodeSetup(flags=("--profile", "local", "--region", region))
@@ -85,6 +86,7 @@ async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> No
 
 
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

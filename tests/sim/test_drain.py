@@ -76,6 +76,7 @@ class DrainWorld(World):
 
 
 @pytest.mark.parametrize("seed", list_seeds(suite=3, campaign=8))
+@pytest.mark.campaign("1", "3")
 def test_a_drained_node_is_scrapped_without_loss(seed: int) -> None:
     world = DrainWorld(seed, seconds=30.0, faults=FAULTS, counted=False)
     print(f"seed {seed} faults={world.enabled}")

@@ -48,6 +48,7 @@ def load_values(request: pytest.FixtureRequest, system: str, path: Path, values:
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
 @pytest.mark.parametrize("kind", VALUES)
 @pytest.mark.parametrize("system", ["postgresql", "mongodb", "jsonl"])
+@pytest.mark.campaign("*-structs", "postgresql-objects", "mongodb-lists", "jsonl-lists")
 async def test_each_value_equals_only_itself(
     request: pytest.FixtureRequest, tmp_path: Path, system: str, kind: str
 ) -> None:

@@ -83,7 +83,7 @@ def open_sink(request: pytest.FixtureRequest, system: str, path: Path) -> dict[s
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
 @pytest.mark.parametrize("system", SYSTEMS)
-@pytest.mark.campaign("csv", "sqlite")
+@pytest.mark.campaign("csv", "sqlite", "mongodb", "jsonl")
 async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp_path: Path, system: str) -> None:
     rows = generate_rows(random.Random(system))[550:]
     before = [*rows, *({"id": 2000 + at} | BASE for at in range(len(CHANGES))), {"id": 3000} | BASE]
@@ -118,6 +118,7 @@ async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mariadb", "mongodb")
 @pytest.mark.parametrize("server", KEY_TYPES)
+@pytest.mark.campaign("mariadb")
 async def test_extreme_values_raise_no_false_alarm(request: pytest.FixtureRequest, tmp_path: Path, server: str) -> None:
     """Each row has one value of one type. Only the rows that a sink has refused may differ."""
     declared = {name.partition(" --")[0]: values for name, values in KEY_TYPES[server].items()}

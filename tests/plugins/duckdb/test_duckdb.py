@@ -49,6 +49,7 @@ def db(tmp_path: Path) -> Loader:
 
 
 @pytest.mark.parametrize("mode", ["append", "replace", "upsert"])
+@pytest.mark.campaign("append")
 async def test_the_sink_keeps_the_contract(tmp_path: Path, mode: str) -> None:
     def create_target(name: str) -> SinkTarget:
         def read_rows() -> list[dict[str, Any]]:
@@ -96,6 +97,7 @@ def test_generated_values_arrive_exactly(tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.parametrize(("copies", "key"), [(11, ""), (11, "ALTER TABLE t ADD PRIMARY KEY (id)")])
+@pytest.mark.campaign("11-")
 async def test_all_of_duckdbs_types_survive_a_copy(tmp_path: Path, copies: int, key: str) -> None:
     """DuckDB's own table of extreme values. From 32 rows on, they travel as columns."""
     extremes = f"SELECT row_number() OVER () AS id, COLUMNS(* EXCLUDE (range)) FROM test_all_types(), range({copies})"

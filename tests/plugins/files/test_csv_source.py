@@ -309,6 +309,7 @@ async def test_limits_of_a_batch_are_kept(tmp_path: Path) -> None:
 @shared
 @needs_data
 @pytest.mark.slow
+@pytest.mark.campaign
 async def test_flights_by_month_are_all_flights() -> None:
     request = make_request(
         mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month")

@@ -145,6 +145,7 @@ async def test_an_object_replaced_during_the_run_is_an_error(remote: Place) -> N
 
 
 @requests
+@pytest.mark.campaign("azurite-[gsrf]*", "sshd-[gsrf]*", "s3-range")
 async def test_remote_sources_meet_the_contract(remote: Place, name: str) -> None:
     remote.put("a.csv", encode_csv(contract.ROWS[:20]))
     remote.put("b.csv.gz", gzip.compress(encode_csv(contract.ROWS[20:])))

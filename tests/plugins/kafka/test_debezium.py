@@ -173,6 +173,7 @@ def test_a_masked_primary_key_must_be_named_as_the_key(postgresql_logical: str, 
 
 
 @pytest.mark.parametrize("table", events.TOPICS)
+@pytest.mark.campaign("pairs")
 def test_a_topic_of_debezium_is_mirrored(kafka: str, postgresql: str, shop: str, table: str) -> None:
     """The orders arrive in two parts. Their second part comes twice, as after a crash of Debezium."""
     topic = ScratchTopic(kafka, 3)

@@ -194,6 +194,7 @@ def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> Non
         assert is_equal(shop, mirror)
 
 
+@pytest.mark.campaign
 def test_a_large_table_does_not_restart_the_load_of_the_others(postgresql_logical: str) -> None:
     big = "CREATE TABLE big AS SELECT generate_series(1, 700000) AS id; ALTER TABLE big ADD PRIMARY KEY (id)"
     shop, mirror = create_database(postgresql_logical, f"{SHOP}; {big}"), create_database(postgresql_logical)

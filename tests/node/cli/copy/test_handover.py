@@ -65,6 +65,7 @@ def read_rows(sink: str, table: str) -> list[tuple[Any, ...]]:
 
 
 @pytest.mark.parametrize(("name", "sink"), [("a", "a/"), ("b", "b-copy.db"), ("c", "delta:c/"), ("d", "iceberg:d/")])
+@pytest.mark.campaign("a-*", "d-*")
 def test_a_task_continues_from_the_cursors_of_all_tables(name: str, sink: str) -> None:
     shop = f"{name}.db"
     for table in ("orders", "tags"):
@@ -102,6 +103,7 @@ def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
 
 
 @pytest.mark.parametrize(("name", "sink"), [("full", "full-copy.db"), ("single", "single.parquet")])
+@pytest.mark.campaign("single-*")
 def test_a_task_replaces_a_full_copy_without_a_refresh(name: str, sink: str) -> None:
     for rows in ("1,1\n", "2,2\n"):
         Path(f"{name}.csv").write_text(f"id,version\n{rows}")

@@ -64,6 +64,7 @@ def test_plain_files_are_not_written_into_a_table(lake_format: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lake_format", FORMATS)
+@pytest.mark.campaign("delta")
 def test_several_tables_go_into_a_folder_and_back(lake_format: str) -> None:
     odd, lake = "Order Details/é.%20", f"{lake_format}:lake"
     with contextlib.closing(sqlite3.connect("in.db")) as db:
@@ -80,6 +81,7 @@ def test_several_tables_go_into_a_folder_and_back(lake_format: str) -> None:
 
 
 @pytest.mark.parametrize("lake_format", FORMATS)
+@pytest.mark.campaign("iceberg")
 def test_a_database_is_copied_and_mirrored(postgresql_logical: str, lake_format: str) -> None:
     shop = create_database(postgresql_logical, SHOP)
 

@@ -28,6 +28,7 @@ def describe_login(remote: Place) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("remote", ["azurite", "sshd"], indirect=True)
+@pytest.mark.campaign("sshd")
 def test_files_go_there_and_back(remote: Place) -> None:
     variables = describe_login(remote)
     secret = variables.get("AZURE_STORAGE_CONNECTION_STRING", "")
@@ -51,6 +52,7 @@ def test_files_go_there_and_back(remote: Place) -> None:
 
 
 @pytest.mark.parametrize("remote", ["azurite", "sshd"], indirect=True)
+@pytest.mark.campaign("azurite")
 def test_a_killed_copy_stores_each_row_once(remote: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command gets SIGKILL after it has stored some files. KILLS=30 in the environment repeats that."""
     for name, value in describe_login(remote).items():

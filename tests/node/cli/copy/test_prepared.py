@@ -74,6 +74,7 @@ def read_tables(session: Session, names: Sequence[str]) -> dict[str, list[tuple[
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.campaign("sqlite")
 def test_tables_that_refer_to_each_other_are_filled_and_replaced(open_database: OpenDatabase, server: str) -> None:
     source = open_database("sqlite")
     sink = open_database(server)
@@ -97,6 +98,7 @@ def test_tables_that_refer_to_each_other_are_filled_and_replaced(open_database: 
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.campaign("mariadb", "sqlite")
 def test_rows_of_another_table_keep_their_parents(open_database: OpenDatabase, server: str) -> None:
     source = open_database("sqlite")
     sink = open_database(server)

@@ -205,6 +205,7 @@ def test_a_deleted_row_is_not_marked_in_the_tables_that_inherit(postgresql: str)
 
 
 @pytest.mark.parametrize("selection", [(), ("-t", "parent", "-t", "child")], ids=["all", "named"])
+@pytest.mark.campaign("named")
 def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: str, selection: tuple[str]) -> None:
     shop = create_database(postgresql, f"{INHERITANCE}; {FAMILY}")
     reports = create_database(postgresql, INHERITANCE)

@@ -97,6 +97,7 @@ def test_planted_faults_never_get_safe_to_switch(postgresql_logical: str) -> Non
     require_no_traces(source)
 
 
+@pytest.mark.campaign
 def test_a_lost_connection_is_retried_and_the_cut_over_awaits_the_validation(postgresql_logical: str) -> None:
     source = create_database(postgresql_logical, SHOP)
     sink = create_sink(postgresql_logical)
@@ -135,6 +136,7 @@ def test_a_duplicate_key_that_comes_after_the_plan_must_be_accepted(mariadb: str
     assert [finding.name for finding in report.accepted] == ["duplicate-keys:notes.body"]
 
 
+@pytest.mark.campaign
 def test_a_large_table_is_loaded_without_staging_and_survives_a_kill(postgresql: str) -> None:
     source = create_database(
         postgresql,

@@ -209,7 +209,7 @@ ROUTES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "has_old_rows", "kind"), ROUTES)
-@pytest.mark.campaign("mongodb-False-keep")
+@pytest.mark.campaign("mongodb-False-keep", "postgresql_logical-False-del*", "mariadb-True-delete")
 async def test_the_rows_of_a_copy_are_the_results_of_the_rows_of_its_table(
     open_source: Any, tmp_path: Path, server: str, kind: str, *, has_old_rows: bool
 ) -> None:

@@ -94,6 +94,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 @pytest.mark.parametrize("fault", [{"fault": "backtrack"}, {"fault": "crash"}, {"fault": "crash", "seconds": 0.9}])
+@pytest.mark.campaign("fault0")
 async def test_only_the_faulty_task_of_a_shared_worker_is_blamed(node: OneWorkerHarness, fault: dict[str, Any]) -> None:
     node.submit("before", **MEDIUM)
     node.submit("faulty", **fault)

@@ -305,6 +305,7 @@ ODD_VALUES["mysql8"] = ODD_VALUES["mariadb"]
 
 
 @pytest.mark.parametrize("server", ODD_VALUES)
+@pytest.mark.campaign("mariadb")
 async def test_odd_values_are_exact(request: pytest.FixtureRequest, server: str, tmp_path: Path) -> None:
     setup = {"postgresql": "CREATE TYPE mood AS ENUM ('fine')", "sqlite": "SELECT 1"}.get(server, "SET sql_mode = ''")
     with open_session(request, server, tmp_path) as session:
