@@ -64,10 +64,23 @@ class Cluster:
         )
         await wait_until(lambda: asyncio.to_thread(self.primary.fetch_rows, has_feedback), "the feedback")
 
-    async def sync_slots(self) -> None:
-        await self.wait_for_standby()
-        self.standby.run("SELECT pg_sync_replication_slots()")
-        assert len(self.standby.fetch_rows("SELECT 1 FROM pg_replication_slots WHERE synced")) == 3
+    async def sync_slots(self, *tasks: Replication) -> None:
+        """Copy the slots of the tasks, and one more.
+
+        The primary logs its open transactions every 15 seconds. If a slot begins at such a record, and one was open,
+        the standby refuses the copy until the slot has moved on.
+        """
+
+        async def try_sync() -> bool:
+            await self.wait_for_standby()
+            self.standby.run("SELECT pg_sync_replication_slots()")
+            if len(self.standby.fetch_rows("SELECT 1 FROM pg_replication_slots WHERE synced")) == len(tasks) + 1:
+                return True
+            for task in tasks:
+                await task.run_task(CHANGES)
+            return False
+
+        await wait_until(try_sync, "the copies of the slots", 120)
 
     async def run_on_standby(self, task: Replication) -> None:
         url = f"{self.url}?target_session_attrs=prefer-standby"
@@ -142,7 +155,7 @@ async def test_tasks_continue_after_a_failover_unless_they_are_past_the_fork(
             for task in (follower, ahead):
                 await task.run_task(source={"url": cluster.url})
             loading = await begin_load(primary)
-            await cluster.sync_slots()
+            await cluster.sync_slots(follower, ahead)
             async with open_source(cluster.standby, [], publication="p") as source:
                 with pytest.raises(Retryable, match="promote this server"):
                     await source.open_log(CONTEXT, loading)
