@@ -109,3 +109,9 @@ def list_backlog_losses(sites: Iterable[Site], task_ids: Collection[str]) -> lis
                     )
                 )
     return losses
+
+
+def explain_site_runs(name: str) -> str:
+    """Say why the main mesh has no runs and no cursor of the task `name`, which has `sites`."""
+    remedy = f"`collect show {name}` shows how far each is; for more, run this command there with --tenant upstream"
+    return f"each site keeps its own runs and cursor of {name}; {remedy}"

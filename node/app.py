@@ -186,6 +186,7 @@ class NodeApp(LocalNode):
                 *(guard for service in host.services for guard in service.guards),
             ],
             response_hooks=[hook for service in host.services for hook in service.response_hooks],
+            measure_staleness=self.health.measure_staleness,
         )
         await web.server.serve(app)
 

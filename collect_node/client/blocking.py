@@ -175,6 +175,7 @@ class Client:
     preview_shards = _wrap_call(AsyncClient.preview_shards)
     get_coverage = _wrap_call(AsyncClient.get_coverage)
     get_task_log = _wrap_call(AsyncClient.get_task_log)
+    get_report = _wrap_call(AsyncClient.get_report)
     list_errors = _wrap_call(AsyncClient.list_errors)
     list_dead_letters = _wrap_call(AsyncClient.list_dead_letters)
     summarize_failures = _wrap_call(AsyncClient.summarize_failures)

@@ -49,7 +49,7 @@ from collect_node.schema.connections import ConnectionChange, ConnectionInfo, Co
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.diff import DiffResult
 from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
-from collect_node.schema.results import RunResult
+from collect_node.schema.results import RunReport, RunResult
 from collect_node.schema.sites import Site, SiteInvitation
 from collect_node.schema.tasks import (
     BulkSubmitResult,
@@ -542,6 +542,10 @@ class AsyncClient(Connection):
         With `full`, the log also has errors, warnings, and the lines of plugins and programs on all nodes.
         """
         return await self._get(list[LogEntry], "tasks", ref, "log", tenant=tenant, full=full)
+
+    async def get_report(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> RunReport:
+        """Report where the time of a run went, and its errors by cause. `run`: its id; by default the latest run."""
+        return await self._get(RunReport, "tasks", ref, "report", tenant=tenant, run=run)
 
     async def list_errors(self, ref: str, *, tenant: str | None = None) -> list[ErrorEntry]:
         """List the failed attempts of a task's shards, and its dead letters grouped by cause."""

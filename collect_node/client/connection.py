@@ -136,6 +136,8 @@ class Connection:
         self._session: aiohttp.ClientSession | None = None
         self.answered_by: str | None = None
         """The id of the node that answered last."""
+        self.staleness: int | None = None
+        """Seconds for which changes on other nodes may be missing from the last answer. None if that is unknown."""
 
     @property
     def _headers(self) -> dict[str, str]:
@@ -289,6 +291,8 @@ class Connection:
             middlewares=(_send_once,) if method in ("PUT", "DELETE") else (),
         )
         self.answered_by = response.headers.get("X-Collect-Node")
+        staleness = response.headers.get("X-Collect-Staleness", "")
+        self.staleness = int(staleness) if staleness.isdecimal() else None
         if response.status >= 300:
             async with response:
                 raise _decode_problem(response, await response.read())

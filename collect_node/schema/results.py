@@ -1,8 +1,8 @@
-"""The result of a run, as `Client.run` and `Client.wait` return it."""
+"""The result of a run, as `Client.run` and `Client.wait` return it, and the report about it."""
 
 import msgspec
 
-from collect_node.schema.tasks import Task
+from collect_node.schema.tasks import Run, Task
 
 
 class StreamResult(msgspec.Struct, kw_only=True):
@@ -45,3 +45,57 @@ class RunResult(msgspec.Struct, kw_only=True):
         """Leave out the details, which would fill a screen."""
         names = ("state", "records", "dead_letters", "seconds", *["error"] * bool(self.error))
         return f"RunResult({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
+
+
+class TargetLatency(msgspec.Struct, kw_only=True):
+    """How long a run has waited for its source or its sinks, in milliseconds for 1,000 records.
+
+    `mean_ms` covers all shards, and `worst_ms` the slowest one. The sinks of one task are measured together.
+    """
+
+    stage: str
+    target: str
+    mean_ms: float
+    worst_ms: float
+
+
+class NodeTime(msgspec.Struct, kw_only=True):
+    """The shards that a node has run, with the records that they have read and the seconds that they took."""
+
+    node: str
+    shards: int
+    records: int
+    seconds: float
+
+
+class ShardTime(msgspec.Struct, kw_only=True):
+    """The records that a shard has read, and the seconds that its last attempt took."""
+
+    shard: str
+    attempts: int
+    records: int
+    seconds: float
+
+
+class RunReport(msgspec.Struct, kw_only=True):
+    """Where the time of a run went, and its errors. Times are seconds.
+
+    - `last_error`: why the last run of the task failed, whichever run the report is about.
+    - `dead_letters`: those of all runs.
+    - `usual`: the median duration of the other runs that succeeded.
+    - `stages`: the time in the source, at the rate limit, in the transforms and in the sinks, summed over all shards.
+    - `errors`: one line for each cause, with its count and an example.
+    """
+
+    task: str
+    last_error: str | None
+    dead_letters: int
+    run: Run
+    waited: float | None
+    took: float | None
+    usual: float | None
+    stages: dict[str, float]
+    targets: list[TargetLatency]
+    nodes: list[NodeTime]
+    slowest: list[ShardTime]
+    errors: list[str]

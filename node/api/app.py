@@ -109,9 +109,11 @@ def create_app(
     version: str,
     guards: Sequence[Guard] = (),
     response_hooks: Sequence[ResponseHook] = (),
+    measure_staleness: Callable[[], float | None] = lambda: None,
 ) -> web.Application:
     """Build the application from these routes. `guards`: may refuse any request. `response_hooks`: see each answer.
 
+    `measure_staleness`: gives the seconds for the header X-Collect-Staleness, or None if they are unknown.
     Raises ValueError if two routes have the same method and path.
     """
     ordered = OpenApiRoutes(routes, version).routes
@@ -128,6 +130,8 @@ def create_app(
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         headers = response.headers
         headers.update(common_headers)
+        staleness = measure_staleness()
+        headers["X-Collect-Staleness"] = "unknown" if staleness is None else str(math.ceil(staleness))
         headers["X-Request-Id"] = get_request_id(request)
         headers.setdefault("Cache-Control", "no-store")
 

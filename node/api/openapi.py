@@ -22,6 +22,13 @@ SECURITY = {
 }
 BODY_PROBLEMS = (408, 413)
 """Further statuses for an operation with a body: too slow, too large."""
+HEADERS = {
+    "X-Collect-Node": "The id of the node that answered.",
+    "X-Collect-Staleness": "Whole seconds, or `unknown`. Changes that other nodes have accepted within this time may "
+    "be missing from the answer. It grows while any member is out of reach.",
+    "Location": "Where to follow the work that goes on.",
+}
+"""The headers of successful answers. Location is described only for the status 202."""
 
 
 class OpenApiRoutes:
@@ -61,7 +68,11 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
         },
         "servers": [{"url": "/"}],
         "paths": paths,
-        "components": {"schemas": components, "securitySchemes": {"token": SECURITY}},
+        "components": {
+            "schemas": components,
+            "securitySchemes": {"token": SECURITY},
+            "headers": {name: {"description": text, "schema": {"type": "string"}} for name, text in HEADERS.items()},
+        },
     }
 
 
@@ -105,6 +116,9 @@ def _describe_responses(route: Route, schema_by_type: dict[str, Any]) -> dict[st
         status: {} if shape is None else {"content": _describe_response_content(route, shape, schema_by_type)}
         for status, shape in route.answers.items()
     }
+    for status, answer in answers.items():
+        names = [name for name in HEADERS if name != "Location" or status == HTTPStatus.ACCEPTED]
+        answer["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in names}
     problem = {"content": {PROBLEM: {"schema": schema_by_type[repr(Problem)]}}}
     answers |= dict.fromkeys(sorted(list_error_statuses(route)), problem)
     return {str(status): {"description": HTTPStatus(status).phrase, **content} for status, content in answers.items()}

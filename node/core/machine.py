@@ -176,6 +176,18 @@ class Core:
         """Check whether this node stores the slot, as a replica or as the copy in another region."""
         return self.me in self.ownership.placement.get_holders(slot)
 
+    def measure_staleness(self, now: float) -> float | None:
+        """Return the seconds for which changes on other nodes may be missing here. None if that is unknown.
+
+        A dead member counts until it is forgotten, because it may only be cut off and still accept changes. Voters
+        count too: after a restart, or after a day, gossip does not list a node that it cannot reach.
+        """
+        members = self.ownership.members
+        electorates = self.leases.electorates
+        left = {node for node, member in members.items() if member.state is MemberState.LEFT}
+        peers = (members.keys() | (electorates.members - electorates.forgotten)) - left - {self.me}
+        return self.replication_lag.measure_staleness(peers, now)
+
     # ---- events
 
     def load_envelope(self, data: bytes) -> tuple[int, str, int] | None:
@@ -241,8 +253,11 @@ class Core:
 
     def _dispatch_message(self, sender: NodeId, message: ReplicaMessage) -> None:
         match message:
-            case messages.Envelopes() | messages.StoredAck() | messages.Digest():  # the most frequent first
+            case messages.Envelopes() | messages.StoredAck():  # the most frequent first
                 self.replicator.handle_message(sender, message, self.now)
+            case messages.Digest():
+                self.replicator.handle_message(sender, message, self.now)
+                self.replication_lag.record_digest(sender, self.now)
             case messages.LeaseJobs(jobs) | messages.LeaseBundle(jobs):
                 self.executor.accept_jobs(sender, jobs, self.now)
             case messages.RevokeJobs(keys, token, drain):

@@ -305,6 +305,10 @@ class NodeHealth:
         """Whether this node can be sure that a task it does not know is unknown to the whole mesh."""
         return self.synced or self._members() <= 1
 
+    def measure_staleness(self) -> float | None:
+        """Return the seconds for which changes on other nodes may be missing here. None if that is unknown."""
+        return self._core.measure_staleness(read_boottime()) if self.is_authoritative else None
+
     # ---- health checks
 
     def run_checks(self, gossip: float) -> Meta:

@@ -1,14 +1,14 @@
 """Tracks how far this node lags behind the other replicas, and whether it has caught up after losing contact.
 
-`ReplicationLag` counts the envelopes that other replicas have and this node lacks. `CatchUpTracker` tracks whether this
-node has received what another replica wrote while the two had no contact.
+`ReplicationLag` counts the envelopes that other replicas have and this node lacks, and measures how long ago it lacked
+none. `CatchUpTracker` tracks whether this node has received what another replica wrote while the two had no contact.
 
 Contact is lost with a node while gossip considers it dead, and with all nodes while this process is frozen: it
 wakes up with its old list of members. Messages that were in flight may then claim that both sides are equal. So
 such claims do not count for the first `SETTLE_TIME` seconds.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from gossip.identity import NodeId
 from state.envelope import Writer
@@ -24,6 +24,26 @@ class ReplicationLag:
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
         self._reports: dict[NodeId, tuple[float, int]] = {}
+        self._digest_at: dict[NodeId, float] = {}
+        self._current_at: dict[NodeId, float] = {}
+        """This node has what each other node had at this time."""
+
+    def record_digest(self, sender: NodeId, now: float) -> None:
+        """Note a digest. If no envelope is missing, the comparison that the previous digest began is complete."""
+        reported_at, missing = self._reports.get(sender, (now, 0))
+        is_behind = missing > 0 and now - reported_at < REPORT_TTL
+        if sender in self._digest_at and sender in self._replicator.synced and not is_behind:
+            self._current_at[sender] = self._digest_at[sender]
+        self._digest_at[sender] = now
+
+    def measure_staleness(self, peers: Iterable[NodeId], now: float) -> float | None:
+        """Return the seconds since this node last had the writes of all these peers. None if it never had."""
+        oldest = now
+        for peer in peers:
+            if peer not in self._current_at:
+                return None
+            oldest = min(oldest, self._current_at[peer])
+        return now - oldest
 
     def record_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
         """Count what this node lacks, from another replica's heads."""

@@ -21,7 +21,7 @@ from collect_node.schema.tasks import TERMINAL
 from node.cli.failures import FAILED, OK, CommandError, UsageError
 from node.cli.output import format_pairs
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, find_target
-from node.cli.tasks.report import measure_seconds
+from node.services.tasks.report import measure_seconds
 
 POLL_INTERVAL = 0.25
 SAMPLE_SIZE = 200

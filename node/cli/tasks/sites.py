@@ -13,6 +13,7 @@ from collect_node.schema.sites import Site, SiteTask
 from collect_node.schema.tasks import Task
 from collect_node.site_status import (
     describe_task_state,
+    explain_site_runs,
     format_names,
     format_summary,
     list_problem_lines,
@@ -296,9 +297,7 @@ def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: boo
 def require_local_runs(task: Task) -> None:
     """Refuse to show the runs or the cursor of a task with `sites`. They would seem to be empty."""
     if "sites" in task.spec:
-        name = task.name or task.id
-        remedy = f"`collect show {name}` shows how far each is; for more, run this command there with --tenant upstream"
-        raise CommandError(sanitize_text(f"each site keeps its own runs and cursor of {name}; {remedy}"))
+        raise CommandError(sanitize_text(explain_site_runs(task.name or task.id)))
 
 
 def refuse_waiting(name: str, remedy: str = "leave out --wait; ") -> UsageError:

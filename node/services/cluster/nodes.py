@@ -12,6 +12,7 @@ from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
 from gossip.member import LIVE, MemberState
 from node.api.request import PathId
+from node.api.response import Reply
 from node.api.route import delete, post
 from node.calls import Call, handles
 from node.clock import read_boottime
@@ -172,13 +173,21 @@ class NodeControl:
         """
         return await self._send_order(node, PauseNode(action))
 
-    @post("/v1/nodes/{id}/drain", role="admin", problems=(404, 409, 503, 507), destroys=False)
-    async def drain_node(self, node: PathId, body: DrainBody) -> Node:
+    @post(
+        "/v1/nodes/{id}/drain",
+        role="admin",
+        answers={202: Node, 200: Node},
+        problems=(404, 409, 503, 507),
+        destroys=False,
+    )
+    async def drain_node(self, node: PathId, body: DrainBody) -> Reply[Node]:
         """Have a node hand its slots, shards and data copies to others, so that it can be stopped.
 
-        `drain` in GET /v1/cluster shows the progress. `cancel` undoes the drain.
+        `drain` in GET /v1/cluster shows the progress. `cancel` undoes the drain, and gives 200.
         """
-        return await self._send_order(node, DrainNode("undrain" if body.cancel else "drain"))
+        if body.cancel:
+            return Reply(await self._send_order(node, DrainNode("undrain")))
+        return Reply(await self._send_order(node, DrainNode("drain")), {"Location": "/v1/cluster"}, status=202)
 
     async def _send_order(self, node: str, order: PauseNode | DrainNode) -> Node:
         target = self.overview.find_node(node)

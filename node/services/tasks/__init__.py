@@ -9,6 +9,7 @@ roots.py         finds the folders that a task uses
 preview.py       says what a submit would do, and reads the first records of a task
 listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
+report.py        says where the time of a run went
 timeline.py      lists what has happened to a task
 control.py       changes tasks
 control_options.py  the arguments of these changes

@@ -189,6 +189,8 @@ _CHANGE: dict[str, Any] = {**_ROUTE, "destroys": False}
 _CHANGE_WITH_BODY: dict[str, Any] = {**_ROUTE_WITH_BODY, "destroys": False}
 _DESTROY: dict[str, Any] = {**_ROUTE, "destroys": True}
 _DESTROY_WITH_BODY: dict[str, Any] = {**_ROUTE_WITH_BODY, "destroys": True}
+_RUN_ANSWERS: dict[int, Any] = {202: Task, 200: Task}
+"""202 if the request has started a run, which the header Location names."""
 
 
 class LossQueries:
@@ -243,8 +245,10 @@ class TaskControls:
         self._ask = ask
 
     @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
-    @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_DESTROY_WITH_BODY)
-    @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_DESTROY_WITH_BODY)
+    @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, answers=_RUN_ANSWERS, **_DESTROY_WITH_BODY)
+    @post(
+        "/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, answers=_RUN_ANSWERS, **_DESTROY_WITH_BODY
+    )
     async def control_task(
         self, change: Change, action: str, site: SiteParam = None, *, confirmed: Confirmed = False
     ) -> Reply[Task]:
@@ -346,7 +350,7 @@ class TaskControls:
         options = ControlOptions(cause=cause, ids=None if is_all else selected, confirmed=confirmed)
         return await self._apply_change(change, "discard", options)
 
-    @post("/v1/tasks/{id}/backfill", **_CHANGE)
+    @post("/v1/tasks/{id}/backfill", answers=_RUN_ANSWERS, **_CHANGE)
     async def backfill_task(self, change: Change, body: BackfillBody) -> Reply[Task]:
         """Start a run that collects what is missing between two values. The task must have `mode = "range"`.
 
@@ -378,7 +382,10 @@ class TaskControls:
         record_change(change.request, _select_audited_fields(before) if before else None, after)
         if not keep_slot:
             task.warnings += await self._releases.settle_source(action, before or task, task)
-        return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
+        headers = {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key}
+        if task.started_run and action in ("run", "retry", "backfill"):
+            return Reply(task, {**headers, "Location": f"/v1/tasks/{task.id}?run={task.started_run}"}, status=202)
+        return Reply(task, headers)
 
     async def _require_free_name(self, task: Task) -> None:
         """Raise Refused if a task that is not superseded has the name of this superseded one."""

@@ -15,7 +15,7 @@ from collect_node.schema.spec import Name, PerSecond
 from collect_node.schema.tasks import TERMINAL, Run, Shard
 from node.api.context import record_change
 from node.api.request import Confirmed, IdempotencyKey
-from node.api.response import respond_json
+from node.api.response import Reply, respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
 from node.calls import Call, CheckSiteRunsTask, ListSites, handles
@@ -105,11 +105,11 @@ class TaskDiffs:
         self._store = store
         self._registry = registry
 
-    @post("/v1/tasks/{id}/diff", destroys=True, **_CHANGE)
+    @post("/v1/tasks/{id}/diff", status=202, destroys=True, **_CHANGE)
     async def start_diff(
         self, request: web.Request, task: PathTask, key: IdempotencyKey, body: DiffBody, *, confirmed: Confirmed = False
-    ) -> DiffResult:
-        """Start to compare the task's source with its sinks. Read the result with GET and the `run` of the answer.
+    ) -> Reply[DiffResult]:
+        """Start to compare the task's source with its sinks. Read the result at the address in the header Location.
 
         Without a confirmation, a repair leaves out each stream in which it would destroy data, and lists its `losses`.
         It is refused at once if the last comparison has found such losses.
@@ -123,7 +123,7 @@ class TaskDiffs:
         )  # fmt: skip
         result = await self._replicas.write(task_id.slot, StartDiff(comparison, body.rate, key))
         record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
-        return result
+        return Reply(result, {"Location": f"/v1/tasks/{task_id}/diff?run={result.run}"})
 
     @get("/v1/tasks/{id}/diff", answers={200: DiffResult, 204: None}, **READ_TASK)
     async def read_diff(

@@ -24,6 +24,7 @@ from node.services.tasks.losses import CopyInspections
 from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
+from node.services.tasks.report import RunReports
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import TaskStreams
@@ -80,6 +81,7 @@ class TaskService(Service):
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
+            RunReports(host.core, replicas),
             TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local, losses),
             inspections,
             releases,

@@ -35,8 +35,33 @@ async def test_a_created_task_has_its_headers_and_can_be_read(
         assert response.headers["Location"] == f"/v1/tasks/{body['id']}"
         assert response.headers["X-Collect-Durability"] == "1"
         assert response.headers["X-Collect-Node"] == node.app.me
+        assert response.headers["X-Collect-Staleness"] == "0"
     spec = (await client.get_task(body["id"])).spec
     assert (spec["source"], spec["sink"]) == (VALID_TASK["source"], [VALID_TASK["sink"]])
+    assert client.staleness == 0
+
+
+async def test_a_started_run_is_followed_at_its_location_and_has_a_report(
+    client: AsyncClient, http: ClientSession
+) -> None:
+    task = await client.submit_task({**YEARLY_TASK, "source": {"plugin": "bench", "records": 7}})
+    async with http.get(f"/v1/tasks/{task.id}/report") as response:
+        assert response.status == 409
+    async with http.post(f"/v1/tasks/{task.id}/run", json={}) as response:
+        assert response.status == 202
+        location = response.headers["Location"]
+        started = msgspec.json.decode(await response.read(), type=Task)
+    followed = await client.request("GET", location, Task)
+    assert followed.run is not None
+    assert followed.run.id == started.started_run
+    await client.wait([started])
+    async with http.get(f"/v1/tasks/{task.id}/report?run={followed.run.id}") as response:
+        assert response.headers["Content-Disposition"].startswith("attachment")
+        report = await response.json()
+    assert [node["records"] for node in report["nodes"]] == [7]
+    assert [target["target"] for target in report["targets"]] == ["Bench", "Discard"]
+    async with http.post(f"/v1/tasks/{task.id}/cancel", json={}) as response:
+        assert response.status == 200
 
 
 async def test_a_toml_task_file_is_accepted_as_the_body(http: ClientSession) -> None:

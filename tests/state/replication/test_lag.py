@@ -1,6 +1,7 @@
 """Whether this node has caught up with each replica after losing contact."""
 
 from gossip.identity import NodeId
+from gossip.member import MemberState
 from node.core.protocol import messages
 from state.replication.lag import CATCH_UP_TIMEOUT, REPORT_TTL, SETTLE_TIME, STALL_THRESHOLD, CatchUpTracker
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
@@ -102,3 +103,31 @@ def test_the_replication_lag_counts_envelopes_that_this_node_lacks() -> None:
     assert b.core.replication_lag.count_missing_envelopes(b.now) == 0
     b.core.replication_lag.record_heads(NodeId("a"), {999: {"x.1": 7}, -1: {"x.1": 7}}, b.now)
     assert b.core.replication_lag.count_missing_envelopes(b.now) == 0
+
+
+def test_staleness_covers_every_write_that_this_node_may_lack() -> None:
+    a, b = desks = [CoreHarness(name) for name in "ab"]
+    a.set_members(make_member("a"))
+    assert a.core.measure_staleness(a.now) == 0
+    for desk in desks:
+        desk.set_members(make_member("a"), make_member("b"))
+    assert b.core.measure_staleness(b.now) is None
+
+    def measure_staleness() -> float:
+        staleness = b.core.measure_staleness(b.now)
+        assert staleness is not None
+        return staleness
+
+    advance_all(desks, 3.0)
+    assert measure_staleness() < 1.5
+    a.submit(make_spec("many"))
+    deliver_messages(a, b, lose=messages.Envelopes)
+    advance_all(desks, 5.0, lose=messages.Envelopes)
+    assert measure_staleness() >= 5.0, "digests arrive, but the write does not"
+    advance_all(desks, REPORT_TTL + 2.0)
+    assert measure_staleness() < 1.5
+    b.set_members(make_member("a", state=MemberState.DEAD), make_member("b"))
+    b.advance(20.0)
+    assert measure_staleness() >= 20.0, "a node that seems dead may be cut off"
+    b.set_members(make_member("a", state=MemberState.LEFT), make_member("b"))
+    assert measure_staleness() == 0

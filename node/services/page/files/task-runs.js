@@ -1,14 +1,14 @@
 // The runs of a task: on a time axis, in a table, and one run in detail.
 
-import { normalButton } from './act.js';
-import { get, taskPath } from './api.js';
+import { button, normalButton } from './act.js';
+import { get, getFile, taskPath } from './api.js';
 import { h, svg } from './dom.js';
 import { hasRole } from './role.js';
 import {
   amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime,
   number, state, table,
 } from './show.js';
-import { renderSentence, taskAddress } from './task-parts.js';
+import { renderSentence, saveFile, taskAddress } from './task-parts.js';
 import { renderShards } from './task-shards.js';
 import { listTicks, makeScale, renderAxis, renderGrid, toPercent } from './time-axis.js';
 
@@ -27,9 +27,15 @@ export async function renderRuns({ task, query, nameNode }) {
   if (!chosen) return [card(null, renderRunCharts(task, runs)), card(null, renderRunTable(task, runs))];
   return [
     runs.length > 1 && h('a', { href: taskAddress(task, 'runs') }, '← All runs'),
-    card(['Run of ', localTime(chosen.started_at)], renderRunFacts(task, chosen), renderRemarks(chosen)),
+    card(['Run of ', localTime(chosen.started_at)], renderRunFacts(task, chosen), renderRemarks(chosen),
+      h('div.actions', null, button('Download report', () => downloadReport(task, chosen)))),
     await renderShards(task, chosen, nameNode),
   ];
+}
+
+async function downloadReport(task, run) {
+  const report = await getFile(`${taskPath(task.id, 'report')}?run=${run.id}`, 'application/json');
+  saveFile(`report-${run.id}.json`, [report]);
 }
 
 const measureSeconds = (run) => (new Date(run.finished_at ?? Date.now()) - new Date(run.started_at)) / 1000;
