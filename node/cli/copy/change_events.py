@@ -14,7 +14,7 @@ AT_THE_END = 0.000001
 """The `idle_timeout` with which a source of changes ends as soon as it has caught up."""
 
 
-def find_event_source(source: dict[str, Any]) -> str:
+def _find_event_source(source: dict[str, Any]) -> str:
     """Return the source for the change events of this source's system; "" if it has none."""
     system = load_systems().find_by_plugin(str(source.get("plugin")))
     return system.change_events if system is not None else ""
@@ -23,7 +23,7 @@ def find_event_source(source: dict[str, Any]) -> str:
 def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events: bool, follows: bool) -> None:
     """Let the task mirror change events if it `has_events`, or else look for them. Options of one source select it."""
     source = task["source"]
-    if not (name := find_event_source(source)) or CHANGE_EVENTS_OPTION in source:
+    if not (name := _find_event_source(source)) or CHANGE_EVENTS_OPTION in source:
         return
     given = source.keys() - {"plugin", "connection", "connection_url"}
     own, plain = ({*registry.get_source(plugin).Options.__struct_fields__} for plugin in (name, source["plugin"]))

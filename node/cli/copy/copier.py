@@ -28,7 +28,7 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
-from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
+from node.cli.copy.job import OPERATIONAL_KEYS, CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import PrivateNode, wait_for_change
@@ -91,9 +91,8 @@ def _can_continue(reader: TaskReader) -> bool:
 def _has_other_settings(stored: TaskSpec, job: CopyJob) -> bool:
     """Compare the settings that may differ between two calls with the same state. Piped input has a new path."""
     given = job.task.spec
-    if stored.source.get("idle_timeout") != given.source.get("idle_timeout"):
-        return True
-    return job.is_piped or (stored.steps, stored.expect.dismiss) != (given.steps, given.expect.dismiss)
+    keys = ("source", "sink", "transform", "expect", *OPERATIONAL_KEYS)
+    return job.is_piped or any(getattr(stored, key) != getattr(given, key) for key in keys)
 
 
 class Copier:
@@ -278,7 +277,7 @@ class Copier:
         if reader is None:
             self._refuse_unknown_columns()
         if reader is not None and _has_other_settings(reader.effective.spec, job):
-            await self._replace_steps()
+            await self._replace_settings()
             reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
         is_edited = not job.adds_records and any(
@@ -323,8 +322,8 @@ class Copier:
             raise UsageError(f"--reload: {obstacle}; use --full-refresh, which replaces all rows")
         await self._start_over()
 
-    async def _replace_steps(self) -> None:
-        """Store the new steps. An interrupted run would keep the old ones, so a retry continues in its place."""
+    async def _replace_settings(self) -> None:
+        """Store the new settings. An interrupted run would keep the old ones, so a retry continues in its place."""
         commands: list[Command] = [ReplaceSpec(self._job.task.data)]
         if request := self._node.open_task().live_task.find_next_request():
             commands += [AbandonRun(request.run), RetryRun(self._name_run("retry"), request.run)]

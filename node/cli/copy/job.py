@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,6 @@ from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default_schema
-from node.cli.copy.change_events import find_event_source
 from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.receipts import DEFINING_KEYS, locate_receipt
@@ -49,6 +49,8 @@ from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 from plugins.table_names import ALL_SCHEMAS
 
+OPERATIONAL_KEYS = ("steps", "limits", "retry")
+"""The keys of a task that a later call may change without becoming another copy."""
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
 )  # fmt: skip
@@ -137,7 +139,7 @@ def prepare_jobs(
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
     for sink in sinks:
         files.check_names(sink.get("path"))
-    lasting = files.locate_state_folder() / "copies" / _hash_task(table, config)
+    lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     continues = _continues_output(table, registry)
     is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
@@ -170,18 +172,43 @@ def prepare_jobs(
     return jobs
 
 
-def _hash_task(table: Table, config: Config) -> str:
-    """Name the state of a copy."""
-    load = {key: value for key, value in table.items() if key != "steps"}  # a corrected step keeps the state
-    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # so does a dismissed warning
+def _hash_task(table: Table, config: Config, registry: Registry) -> str:
+    """Name the state of a copy. Settings that do not affect the result may differ between its calls."""
+    load = {key: value for key, value in table.items() if key not in OPERATIONAL_KEYS}
+    for role in ("source", "sink", "transform"):
+        load[role] = _reduce_plugin_tables(load.get(role), role, registry)
+    if isinstance(sinks := load.get("sinks"), dict):
+        load["sinks"] = {name: _reduce_plugin_tables(sink, "sink", registry) for name, sink in sinks.items()}
+    endpoints = (table.get("source"), *_list_sinks(table))
+    load["accounts"] = [_describe_account(endpoint) for endpoint in endpoints if isinstance(endpoint, dict)]
+    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # a dismissed warning keeps the state
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
         if not load["expect"]:
             del load["expect"]
-    if isinstance(source := load.get("source"), dict) and source.get("plugin") == find_event_source(source):
-        load["source"] = {key: value for key, value in source.items() if key != "idle_timeout"}  # and so does --follow
     if digests := list_digests(config.exec, table):
         load["digests"] = digests
     return files.hash_value(load)
+
+
+def _reduce_plugin_tables(value: object, role: str, registry: Registry) -> object:
+    """Drop the operational options of a plugin's table, or of a list of them. They have not been checked yet."""
+    if isinstance(value, list):
+        return [_reduce_plugin_tables(item, role, registry) for item in value]
+    if not isinstance(value, dict):
+        return value
+    fingerprint = str(value.get("connection_url")).partition("#")[2]  # the table has the URL too
+    plugin = registry.find_plugin(role, str(value.get("plugin")))
+    return drop_operational_options(plugin, value | {"connection_url": fingerprint})
+
+
+def _describe_account(endpoint: Table) -> list[object]:
+    """Return the operational options of a source or sink that still make another copy.
+
+    The edit of a task says that it stays the same task. But two commands may read or write two accounts, and must not
+    share a cursor. And a copy that requires a snapshot must not continue one that had none.
+    """
+    user = re.findall(r"://([^/:@]*)[^/]*@", str(endpoint.get("url")))
+    return [user, *(endpoint.get(option) for option in ("headers", "auth", "snapshot"))]
 
 
 def _hash_definition(task: CheckedSpec, registry: Registry, digests: object) -> str:

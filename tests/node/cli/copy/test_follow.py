@@ -176,7 +176,8 @@ def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> Non
     with follow_source(*arguments):
         assert run_psql(mirror, "SELECT to_regclass('tags')") == [""]
     run_psql(shop, "DELETE FROM orders WHERE id <= 7")
-    with follow_source(*arguments):
+    operational = ("source.timeout=77", "sink.timeout=78", "limits.batch_records=400")
+    with follow_source(*arguments, *(f"--set={setting}" for setting in operational)):
         wait_for(lambda: is_equal(shop, mirror))
     assert "wrote 3,007 rows and changes" in LOG.read_text()
     assert len(run_psql(shop, LEFT)) == 2
