@@ -12,7 +12,7 @@ import dataclasses
 import datetime as dt
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any
 
@@ -32,6 +32,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
+from plugins.duplicate_keys import count_duplicate_keys
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -59,6 +60,7 @@ class FieldComparer:
         holds_json_text: The copy holds a JSON or nested value as its JSON text, in which a string has its quotes.
         is_parsed: The source has text, and the copy the JSON value that it spells. A string there is no object.
         is_dynamic: The copy has a type for each value, and only one kind of null.
+        has_duplicate_keys: A JSON object has repeated a key, and only the last value of that key was compared.
 
     """
 
@@ -72,6 +74,7 @@ class FieldComparer:
     holds_json_text: bool = False
     is_parsed: bool = False
     is_dynamic: bool = False
+    has_duplicate_keys: bool = False
 
     def __post_init__(self) -> None:
         self._is_json = self.type.kind in ("json", *types.NESTED_KINDS)
@@ -135,6 +138,7 @@ class FieldComparer:
             values = [None if type(value) is str and value in self.null_texts else value for value in values]
         others: list[str | None] = [None] * len(values)
         if self._is_text:
+            self._note_duplicate_keys(values if self.is_spelled else _iter_json_texts(values))
             texts = [None if value is None else self._spell_value(value, is_source=is_source) for value in values]
             return pa.array(texts, pa.string()), pa.array(others, pa.string())
         if not has_python_form(values, self.type):
@@ -199,7 +203,14 @@ class FieldComparer:
 
     def _normalize_texts(self, texts: pa.Array) -> pa.Array:
         wrap = JsonText if self._is_json and not self.is_spelled else str
-        return pa.array([text and self._spell_value(wrap(text)) for text in texts.to_pylist()], pa.string())
+        values = texts.to_pylist()
+        self._note_duplicate_keys(values)
+        return pa.array([text and self._spell_value(wrap(text)) for text in values], pa.string())
+
+    def _note_duplicate_keys(self, texts: Iterable[object]) -> None:
+        """Check texts before they are parsed. Those that are never parsed are equal byte for byte."""
+        if self._is_json and not self.has_duplicate_keys:
+            self.has_duplicate_keys = count_duplicate_keys(texts) > 0
 
     # ---- comparing
 
@@ -249,6 +260,14 @@ def _mark_json_texts(values: "pa.ChunkedArray | list[Any]") -> "pa.ChunkedArray 
     if isinstance(values, list):
         return [JsonText(value) if type(value) is str else value for value in values]
     return values.cast(pa.string()).cast(pa.json_()) if arrow.from_arrow_type(values.type).kind == "text" else values
+
+
+def _iter_json_texts(values: Iterable[object]) -> Iterator[JsonText]:
+    for value in values:
+        if isinstance(value, JsonText):
+            yield value
+        elif isinstance(value, list):  # an array of JSON values
+            yield from (item for item in value if isinstance(item, JsonText))
 
 
 def _require_arrow_value(target: Type, value: Any) -> Any:

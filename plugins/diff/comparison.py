@@ -77,6 +77,7 @@ async def compare_batches(
     result.stored_rows = sides[1].count
     result.missing_columns = layout.missing_columns
     result.foreign_columns = layout.list_foreign_columns()
+    result.duplicate_key_columns = [comparer.name for comparer in layout.comparers if comparer.has_duplicate_keys]
     result.substitutes = dict(layout.substitutes)
     return result
 

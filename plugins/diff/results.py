@@ -40,6 +40,7 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
         superseded: The earlier versions of rows in a copy that appends. They are not differences either.
         missing_columns: The fields of the source for which the copy has no column. Each is a difference.
         foreign_columns: The columns that only the copy has. They were not compared.
+        duplicate_key_columns: The columns in which a JSON object repeats a key. Only its last value was compared.
         substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
             source it applies to. The copy must have the substitute, which is then not a difference.
 
@@ -55,6 +56,7 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
     superseded: int = 0
     missing_columns: list[str] = []
     foreign_columns: list[str] = []
+    duplicate_key_columns: list[str] = []
     substitutes: dict[str, int] = {}
 
     @property

@@ -177,3 +177,17 @@ async def test_a_documented_substitute_is_counted_but_no_difference() -> None:
     result = await compare_values(instant, "0000-00-00T00:00:00Z", instant, None, nulled_values=("zero date",))
     assert (result.is_equal, [*result.substitutes.values()]) == (True, [1])
     assert not (await compare_values(instant, "0000-00-00T00:00:00Z", instant, None)).is_equal
+
+
+@pytest.mark.parametrize("key", ["id", "v"])
+@pytest.mark.parametrize("is_arrow", [False, True])
+async def test_a_repeated_json_key_is_named_because_it_is_not_compared(key: str, is_arrow: bool) -> None:
+    field = Field("v", Type("json"))
+    for source, stored, named in [
+        ('{"a": 1, "a": 2}', '{"a": 2}', ["v"]),
+        ('[{"a": 2}]', '[{"a": 3, "a": 2}]', ["v"]),
+        ('{"a": 2, "b": {"a": 1}}', '{"b":{"a":1},"a":2}', []),
+    ]:
+        columns = Columns(pa.table({"id": [1], "v": pa.array([stored], pa.json_())}))
+        result = await compare_values(field, JsonText(source), field, columns if is_arrow else JsonText(stored), key)
+        assert (result.is_equal, result.duplicate_key_columns) == (True, named)
