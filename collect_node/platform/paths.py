@@ -84,3 +84,21 @@ def require_valid_name(name: str) -> None:
 def fold_name(name: str) -> str:
     """Return the form in which this system compares the names of files. macOS and Windows usually ignore case."""
     return name if sys.platform == "linux" else name.casefold()
+
+
+def find_case_twin(path: Path) -> str | None:
+    """Return the name of the file that `path` would open although its name has another case, as on macOS."""
+    try:
+        names = os.listdir(path.parent) if os.path.lexists(path) else []  # noqa: PTH208 -- only names are needed
+    except OSError:
+        return None
+    if path.name in names:
+        return None
+    return next((name for name in names if name.casefold() == path.name.casefold()), None)
+
+
+def require_no_case_twin(path: Path) -> None:
+    """Raise FileExistsError if a change of `path` would change a file whose name has another case."""
+    if twin := find_case_twin(path):
+        problem = f"this file system cannot tell {path.name!r} from the existing {twin!r}; choose another name"
+        raise FileExistsError(errno.EEXIST, problem, str(path))

@@ -23,6 +23,7 @@ import psutil
 
 from collect_node.platform import find_unsupported
 from collect_node.platform.files import lock_file
+from collect_node.platform.paths import require_no_case_twin
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease
 from node.execution.host.programs import (
     RECORD_FILE,
@@ -78,6 +79,7 @@ class Installer:
         try:
             self._link.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._link.parent.mkdir(exist_ok=True)
+            require_no_case_twin(self._link)
             with self._link.with_name(f".lock-{self._link.name}").open("ab") as file:
                 while not _try_lock(file.fileno()):
                     await asyncio.sleep(0.2)

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from collect_node.platform.files import get_permissions
+from collect_node.platform.paths import find_case_twin, require_no_case_twin
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from node.spec.connections import Connection, make_connection_key
@@ -37,7 +38,7 @@ HOSTS_FILE = ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 UNSHARED_FOLDER = ".unshared"
 """Has an empty file for each secret that `replace_value` has changed, until the other nodes have the value."""
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.hosts)")
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.(?i:hosts))")
 _STORED_NAME = re.compile(rf"{_NAME.pattern}|{NAME_PATTERN}@[a-z0-9-]{{1,63}}")
 
 
@@ -96,7 +97,8 @@ class Secrets:
         """Return the value of a secret or a connection, or None. Raises Retryable if its file cannot be read."""
         value = self._environment.get(VARIABLE_PREFIX + name)
         if value is None and self.folder is not None and _STORED_NAME.fullmatch(name):
-            return _read_secret_file(self.folder / name, name, self.cipher)
+            path = self.folder / name
+            return None if find_case_twin(path) else _read_secret_file(path, name, self.cipher)
         if value and self.folder is not None and "@" not in name:
             path, cipher = self._locate_rotated_value(name, value)
             return _read_secret_file(path, name, cipher) or value
@@ -150,6 +152,7 @@ class Secrets:
     def put(self, name: str, value: str, hosts: Sequence[str] | None) -> None:
         """Write the secret to the data directory. Raises OSError."""
         assert self.folder is not None
+        require_no_case_twin(self.folder / name)
         hosts_file = self.folder / (name + HOSTS_FILE)
         # Delete the old value first, so that it is never sent to the new hosts.
         if self.read_hosts(name) != (None if hosts is None else tuple(hosts)):
@@ -174,6 +177,8 @@ class Secrets:
     def delete(self, name: str) -> bool:
         """Remove the secret from the data directory. Returns whether it was there. Raises OSError."""
         assert self.folder is not None
+        if find_case_twin(self.folder / name):
+            return False
         existed = (self.folder / name).exists()
         for path in (self.folder / name, self.folder / (name + HOSTS_FILE)):
             path.unlink(missing_ok=True)

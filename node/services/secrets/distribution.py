@@ -12,10 +12,12 @@ stays on its node.
 import asyncio
 import contextlib
 import hashlib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from collect_node.platform.paths import find_case_twin
 from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
 from collect_node.schema.connections import ALL_NODES, ConnectionInfo
@@ -266,7 +268,9 @@ class SecretDistribution:
     def _save_receipt(self, receipt: _Receipt) -> None:
         data = self._host.secrets.cipher.encrypt(msgspec.msgpack.encode(receipt))
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        replace_file(self._folder / ".versions" / receipt.version.name, data)
+        # A deleted secret keeps its receipt. A file system that ignores case must not mistake it for another's.
+        file_name = re.sub("[A-Z]", r"+\g<0>", receipt.version.name)
+        replace_file(self._folder / ".versions" / file_name, data)
         self._receipts[receipt.version.name] = receipt
         if receipt.digest or receipt.version.deleted:
             self.catalog.applied[receipt.version.name] = receipt.version
@@ -344,7 +348,8 @@ class SecretDistribution:
     async def _catch_up(self, version: SecretVersion) -> None:
         name = version.name
         path = self._folder / version.name
-        if name not in self._receipts and path.exists() and path.stat().st_mtime * 1000 > version.at_ms:
+        exists = path.exists() and not find_case_twin(path)
+        if name not in self._receipts and exists and path.stat().st_mtime * 1000 > version.at_ms:
             self._save_receipt(_Receipt(version))  # the operator has written the file since
         elif not version.belongs_on(self._host.config.node.name):
             if path.exists():

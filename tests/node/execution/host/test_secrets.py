@@ -23,6 +23,20 @@ def test_values_come_from_the_environment_first_then_from_a_private_file(tmp_pat
     assert Secrets(tmp_path / "absent", {}).list_names() == frozenset()
 
 
+def test_names_that_differ_in_case_do_not_share_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A link that the folder does not list behaves like the other spelling on a file system that ignores case."""
+    secrets = Secrets(tmp_path, {})
+    secrets.put("key", "first", None)
+    (tmp_path / "KEY").symlink_to("key")
+    with monkeypatch.context() as patch:
+        patch.setattr("os.listdir", lambda _: ["key"])
+        with pytest.raises(FileExistsError, match="cannot tell 'KEY' from the existing 'key'"):
+            secrets.put("KEY", "second", None)
+        assert (secrets.read_value("KEY"), secrets.delete("KEY"), secrets.get("key")) == (None, False, "first")
+    secrets.put("Key", "third", None)
+    assert (secrets.get("key"), secrets.get("Key")) == ("first", "third")
+
+
 def test_a_file_that_others_may_read_is_not_used(tmp_path: Path) -> None:
     (tmp_path / "KEY").write_text("canary")
     (tmp_path / "KEY").chmod(0o640)
@@ -37,7 +51,7 @@ def test_names_cannot_be_paths(tmp_path: Path, name: str) -> None:
         Secrets(tmp_path, {}).get(name)
 
 
-@pytest.mark.parametrize("name", ["A.hosts", "A__HOSTS"])
+@pytest.mark.parametrize("name", ["A.hosts", "A.Hosts", "A__HOSTS"])
 def test_a_list_of_hosts_is_no_secret(tmp_path: Path, name: str) -> None:
     (tmp_path / "A.hosts").write_text("api.example.com\n*.example.org\n")
     secrets = Secrets(tmp_path, {"COLLECT_SECRET_A__HOSTS": "api.example.com, *.example.org"})
