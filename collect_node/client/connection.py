@@ -18,7 +18,7 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from collect_node.client.contexts import resolve_target
+from collect_node.client.contexts import normalize_url, resolve_target
 from collect_node.client.errors import InvalidInput, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.sse import read_frames
 from collect_node.client.tokens import find_token
@@ -126,7 +126,7 @@ class Connection:
             target = resolve_target(urls or (), token_file, context)
             urls = target.urls
             token = target.token if token is None else token
-        self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in urls]
+        self._urls = [normalize_url(url) for url in urls]
         self._token = token and token.strip()  # a token that was read from a file ends with a newline
         self._token_urls = () if token else tuple(self._urls)
         """The local nodes whose token is read for each request, because it changes with the key of the mesh."""

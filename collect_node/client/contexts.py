@@ -68,7 +68,7 @@ def _choose_context(urls: Sequence[str], context: str | None, environ: Mapping[s
     from_environ = environ.get("COLLECT_URL", "").replace(",", " ").split()
     named = tuple(urls) or tuple(from_environ if context is None else ())
     chosen = MeshContext() if named and context is None else _find_context(context, environ)
-    return MeshContext(tuple(map(_normalize_url, named or chosen.urls or (DEFAULT_URL,))), chosen.token_file)
+    return MeshContext(tuple(map(normalize_url, named or chosen.urls or (DEFAULT_URL,))), chosen.token_file)
 
 
 def _read_login_token(urls: Sequence[str]) -> str | None:
@@ -80,7 +80,8 @@ def _read_login_token(urls: Sequence[str]) -> str | None:
     return tokens.pop() if len(tokens) == 1 else None
 
 
-def _normalize_url(text: str) -> str:
+def normalize_url(text: str) -> str:
+    """Add the scheme if it is missing. Raises InvalidInput."""
     url = text if "://" in text else f"http://{text}"
     try:
         parts = urlsplit(url)

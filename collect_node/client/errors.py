@@ -10,7 +10,7 @@ from collect_node.schema.tasks import Problem
 
 
 class ClientError(Exception):
-    """The base class of all exceptions of the client and of `copy`.
+    """The base class of the exceptions for a failed request, run or copy.
 
     Attributes:
         code: A short, stable word for the cause, to compare in a program.

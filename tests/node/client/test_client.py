@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node import AsyncClient, InvalidInput, ProblemError, Unreachable
 from collect_node.client import connection
 from gossip.member import Member
 from node.api.server import HttpServer
@@ -84,6 +84,13 @@ async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
         assert (await client.get_cluster()).node == "a"
         assert client.url == node.url
         assert client.answered_by == "a"
+
+
+@pytest.mark.parametrize("url", ["http://[::1", "localhost:99999", "localhost:http"])
+@pytest.mark.parametrize("token", [None, "t"])
+def test_a_malformed_url_is_invalid_input(url: str, token: str | None) -> None:
+    with pytest.raises(InvalidInput, match="URL"):
+        AsyncClient(url, token)
 
 
 async def start_canned_server(reply: bytes) -> asyncio.Server:
