@@ -152,6 +152,9 @@ async def test_streams_show_their_rows_schema_and_runs(shop: Shop) -> None:
     await shop.inspect("task-run", "orders, publishing", f"#/tasks/shop/runs?run={first.id}")
     shards = await shop.client.list_shards("shop", run=first.id)
     assert await shop.tab.page.locator(".timeline rect").count() == len(shards)
+    async with shop.tab.page.expect_download() as download:
+        await shop.press("Download report")
+    assert json.loads(await asyncio.to_thread((await (await download.value).path()).read_text))["run"]["id"] == first.id
     await shop.inspect("task-log", "Run ended", "#/tasks/shop/log")
     await shop.inspect("task-definition", 'connection = "shop"', "#/tasks/shop/definition")
     assert "Recent changes" not in await shop.tab.read_text()

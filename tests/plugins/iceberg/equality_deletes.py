@@ -43,7 +43,7 @@ def _select_key(row: Row, key: tuple[str, ...]) -> Row:
     return {(name := path.partition(".")[0]): row[name] for path in key}
 
 
-def _delete_rows(table: Table, key: tuple[str, ...], example: Row, *, is_global: bool) -> None:
+def delete_rows(table: Table, key: tuple[str, ...], example: Row, *, is_global: bool) -> None:
     ids = [table.schema().find_field(path).field_id for path in key]
     schema = schema_to_pyarrow(prune_columns(table.schema(), {*ids}, select_full_types=False))
     path = Path(table.location(), f"{uuid.uuid4()}.parquet")
@@ -88,7 +88,7 @@ def create_table(folder: Path, seed: int) -> tuple[str, list[Row]]:
             table.append(pa.Table.from_pylist(new, SCHEMA))
             rows += [(row, is_partitioned) for row in new]
             example = chance.choice(new)
-            _delete_rows(table, key, example, is_global=not is_partitioned)
+            delete_rows(table, key, example, is_global=not is_partitioned)
             rows = [
                 (row, in_partition)
                 for row, in_partition in rows

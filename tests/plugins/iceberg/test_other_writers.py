@@ -15,7 +15,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.base import read_source
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.iceberg.plugin import IcebergOptions, IcebergSource
-from tests.plugins.iceberg.equality_deletes import create_table
+from tests.plugins.iceberg.equality_deletes import create_table, delete_rows
 from tests.plugins.lakes.formats import FORMATS, Lake
 
 
@@ -85,6 +85,17 @@ async def test_equality_deletes_are_applied(tmp_path: Path, seed: int) -> None:
         await Lake(FORMATS["iceberg"], tmp_path).load(
             [{"id": 0}], options={"catalog": {"url": "sqlite:catalog.db", "table": "db.t"}}
         )
+
+
+async def test_an_equality_delete_on_a_list_is_refused(tmp_path: Path) -> None:
+    rows = pa.table({"id": [1, 2], "tags": [["a"], ["b"]]})
+    with open_catalog(tmp_path) as catalog:
+        catalog.create_namespace("db")
+        table = catalog.create_table("db.t", rows.schema, location=str(tmp_path / "t"))
+        table.append(rows)
+        delete_rows(table, ("tags.element",), {"tags": ["a"]}, is_global=True)
+    with pytest.raises(Permanent, match="an equality delete names a part of the list or map tags"):
+        await read_table(tmp_path, str(Path(table.metadata_location).relative_to(tmp_path)))
 
 
 async def test_the_names_in_a_manifest_are_ascii(tmp_path: Path) -> None:
