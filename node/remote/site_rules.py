@@ -167,17 +167,11 @@ class SiteRules:
 
     def accepts_table(self, name: str) -> bool:
         """Check whether the task includes a table now, or did so before a recent edit."""
-        return any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs))
+        return any(streams.selects_stream(spec, name, self._source) for spec in (self._spec, *self._earlier_specs))
 
     def selects_table(self, name: str) -> bool:
         """Check whether the task includes a table now."""
-        return self._selects_stream(self._spec, name)
-
-    def _selects_stream(self, spec: TaskSpec, name: str) -> bool:
-        wanted, excluded = streams.list_stream_filters(spec.source, self._source)
-        is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)
-        is_excluded = any(streams.matches_stream(pattern, name) for pattern in excluded)
-        return is_wanted and not is_excluded and not streams.merge_stream_rules(spec, name).skip
+        return streams.selects_stream(self._spec, name, self._source)
 
     def _check_fields(self, stream: str, names: set[str]) -> None:
         """Apply each `schema` transform that lists its fields again: the site may have left it out."""

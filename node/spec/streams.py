@@ -362,6 +362,14 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
     return list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
 
 
+def selects_stream(spec: TaskSpec, name: str, plugin: type[Source]) -> bool:
+    """Check whether the filters of the source and `[streams]` include a stream."""
+    wanted, excluded = list_stream_filters(spec.source, plugin)
+    is_wanted = not (wanted and name) or any(matches_stream(pattern, name) for pattern in wanted)
+    is_excluded = any(matches_stream(pattern, name) for pattern in excluded)
+    return is_wanted and not is_excluded and not merge_stream_rules(spec, name).skip
+
+
 def locate_stream_sink(table: PluginTable, stream: StreamPlan, registry: PluginRegistry) -> PluginTable:
     """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
     if obstacle := explain_shared_sink(table, registry):

@@ -16,6 +16,7 @@
     sink_server        runs a sink for a job on another node
     receiver           writes what a site delivers to the real sink
     probe              tests a connection
+    source_tables      lists the tables from which a task can choose
     repair_risk        decides whether a repair could destroy data
     planning           plans a run: its streams and their shards
     small_streams      copies the small tables of a run while it is planned

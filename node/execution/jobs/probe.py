@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import re
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Source, Stream, Verifiable
+from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Stream, Verifiable
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
@@ -63,25 +64,31 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
         raise Permanent("cannot list its streams, because its system has no source", code="options")
     if lists and plugins.source in ("http", "rabbitmq"):
         raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
-    try:
-        async with asyncio.timeout(PROBE_TIMEOUT) as limit:
-            if plugins.spec.sink:
-                return ConnectionTest(note=await _probe_sink(plugins))
-            source_class, context = plugins.prepare_source()
-            if plugins.source == "http":
-                return ConnectionTest(note=await _request_base_url(context))
-            if plugins.source == "lines":
-                listing = ConnectionTest(streams=await _list_objects(context))
-            else:
-                listing = await _list_streams(source_class(), context, plugins.source, in_detail=lists)
-    except TimeoutError:
-        if not limit.expired():
-            raise
-        raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
+    async with limit_probe():
+        if plugins.spec.sink:
+            return ConnectionTest(note=await _probe_sink(plugins))
+        if plugins.source == "http":
+            return ConnectionTest(note=await _request_base_url(plugins.prepare_source()[1]))
+        if plugins.source == "lines":
+            listing = ConnectionTest(streams=await _list_objects(plugins.prepare_source()[1]))
+        else:
+            listing, _ = await list_streams(plugins, in_detail=lists)
     note = f"only the first {MAX_STREAMS:,} are listed" if len(listing.streams) > MAX_STREAMS else ""
     if lists:
         return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
     return ConnectionTest(note=await _describe_change_capture(plugins), read_only=listing.read_only)
+
+
+@contextlib.asynccontextmanager
+async def limit_probe() -> AsyncIterator[None]:
+    """Raise Permanent if the block takes longer than `PROBE_TIMEOUT`."""
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT) as limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
 
 
 async def _probe_sink(plugins: JobPlugins) -> str:
@@ -108,16 +115,19 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
     return ""
 
 
-async def _list_streams(source: Source[Any], context: PluginContext, plugin: str, *, in_detail: bool) -> ConnectionTest:
+async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[ConnectionTest, dict[str, Stream]]:
+    """Describe the streams of the source. Also returns them by name, as the source has discovered them."""
+    plugin = plugins.source
     async with contextlib.AsyncExitStack() as stack:
-        await source.initialize(context)
+        source = await plugins.create_source()
         stack.push_async_callback(source.shutdown)
         try:
-            listing = ConnectionTest(streams=[_describe_stream(stream) for stream in await source.discover()])
+            discovered = await source.discover()
         except Permanent as error:
-            if plugin != "rabbitmq" or context.options.queue not in str(error):
+            if plugin != "rabbitmq" or source.options.queue not in str(error):
                 raise
-            return ConnectionTest()  # the server has let us look for the queue
+            return ConnectionTest(), {}  # the server has let us look for the queue
+        listing = ConnectionTest(streams=[*map(_describe_stream, discovered)])
         if not source.discovers:  # the default has not connected
             await source.check_connection()
         if in_detail and plugin == "sql":
@@ -129,7 +139,7 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
             collections = set(await source.list_streams())
             for stream in listing.streams:
                 stream.skipped = "" if stream.name in collections else "it is a view"
-    return listing
+    return listing, {stream.name: stream for stream in discovered}
 
 
 def _describe_stream(stream: Stream) -> ConnectionStream:

@@ -41,6 +41,7 @@ from node.execution.jobs.planning import (
     narrow_to_only_stream,
     narrow_to_stream,
 )
+from node.execution.jobs.source_tables import SourceTable, list_source_tables
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.transforms import check_batch_type
@@ -58,6 +59,8 @@ MAX_VALUE_LENGTH = 200
 QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
 STREAM_HINT = "sample_stream"
 """The hint of a trial's job that names the stream to read."""
+TABLES_HINT = "sample_tables"
+"""The hint of a trial's job that asks for the tables of the source instead of records."""
 
 
 class Sample(msgspec.Struct, kw_only=True):
@@ -68,6 +71,7 @@ class Sample(msgspec.Struct, kw_only=True):
     `streams`: how each stream would be collected. `stream`: the one from which the records are.
     `warnings`: how a run could harm the source, and the selectors that find nothing.
     `selectors`: what each selector of a crawl has found.
+    `tables`: all tables in the database of the source, if they were asked for.
     """
 
     source: str
@@ -82,6 +86,7 @@ class Sample(msgspec.Struct, kw_only=True):
     columns: dict[str, dict[str, str]] = {}
     warnings: list[str] = []
     selectors: list[SelectorMatches] = []
+    tables: list[SourceTable] = []
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -203,6 +208,8 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         masked = replace_surrogates(mask_record(value, plugins.secret_values))
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
+    if plugins.job.hints.get(TABLES_HINT):
+        return Sample(source=plugins.source, tables=await list_source_tables(plugins))
     stream = str(plugins.job.hints.get(STREAM_HINT, ""))
     result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False, stream=stream)
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}

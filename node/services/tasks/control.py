@@ -74,8 +74,10 @@ from node.spec.streams import (
     extract_sink_identities,
     get_stream_label,
     has_placeholder,
+    is_stream_pattern,
     list_changed_rules,
     matches_stream,
+    selects_stream,
 )
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry
@@ -684,11 +686,13 @@ def explain_start_over(spec: TaskSpec, registry: Registry) -> str:
 
 
 def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) -> list[str]:
-    """Warn of each table in `[streams]` that has changed in more than `skip`."""
+    """Warn of each table in `[streams]` that has changed in more than `skip`, unless the edit adds it to the task."""
+    source = registry.find_source(before.source["plugin"]) or Source
     effect = "adds its rows to the history" if _keeps_history(after, registry) else "replaces its copy"
     return [
         f"the settings of stream {name!r} have changed: the next run collects it again, and {effect}"
         for name in list_changed_rules(before, after, registry)
+        if is_stream_pattern(name) or selects_stream(before, name, source)
     ]
 
 

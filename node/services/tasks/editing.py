@@ -1,5 +1,6 @@
 """Says what replacing the spec of a task would do, without changing the task."""
 
+import itertools
 from collections.abc import Iterator
 
 import msgspec
@@ -24,6 +25,7 @@ from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.site_commands import require_same_kind
 from node.services.tasks.submit import TaskSubmits
+from node.spec import streams
 from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
 from node.spec.leftovers import list_leftover_warnings
@@ -66,6 +68,7 @@ class TaskEdits:
                 f"only {section.field} from {section.from_} up to {section.to} is collected again; "
                 "rows outside that range are removed from a copy that is replaced"
             )
+        effects += self._describe_selection(before, after)
         effects += self._describe_timing(current, before, after)
         return EditPlan(
             revision=current.revision,
@@ -82,6 +85,21 @@ class TaskEdits:
         if should_start_over(before, after, self._registry):
             return [explain_start_over(after, self._registry)]
         return list_stream_warnings(before, after, self._registry)
+
+    def _describe_selection(self, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
+        """Name the streams that the edit adds or removes by their names."""
+        source = self._registry.find_source(before.source["plugin"]) or Source
+        if any(streams.get_stream_label(spec.source, source) for spec in (before, after)):
+            return
+        filters = [names for spec in (before, after) for names in streams.list_stream_filters(spec.source, source)]
+        named = {*before.streams, *after.streams, *itertools.chain(*filters)}
+        names = [name for name in named if not streams.is_stream_pattern(name)]
+        old = {name for name in names if streams.selects_stream(before, name, source)}
+        new = {name for name in names if streams.selects_stream(after, name, source)}
+        if added := sorted(new - old):
+            yield f"the task also collects {', '.join(added)}"
+        if removed := sorted(old - new):
+            yield f"the task no longer collects {', '.join(removed)}; the rows in the destination stay"
 
     def _describe_timing(self, task: Task, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
         """Say when the change takes effect."""

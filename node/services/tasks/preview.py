@@ -19,7 +19,7 @@ from node.calls import Call, handles
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
-from node.execution.jobs.trial import STREAM_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
+from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -46,6 +46,7 @@ class RunTrial(Call[Sample], name="try"):
     spec: bytes
     stream: str = ""
     sink_nodes: tuple[str, ...] = ()
+    tables: bool = False
 
 
 class TaskPreviews:
@@ -142,6 +143,7 @@ class TaskPreviews:
         caller: Caller,
         *,
         stream: Annotated[str, Param("The stream to read; by default the first that has records.")] = "",
+        tables: Annotated[bool, Param("Read no records, but list all tables in the database of the source.")] = False,
     ) -> Sample:
         """Read the first records of this task, after its transforms. It creates no task, and writes to no sink.
 
@@ -160,7 +162,7 @@ class TaskPreviews:
         node = self._choose_node(first)
         sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first), node)
         try:
-            call = RunTrial(first.data, stream, sink_nodes)
+            call = RunTrial(first.data, stream, sink_nodes, tables)
             sample = await self._host.rpc.call_node(node, call, timeout=2 * KILL_TIMEOUT + 5)
         except NoAnswer as silence:
             raise build_refusal(503, "unanswered", f"{silence}; try again") from None
@@ -196,7 +198,8 @@ class TaskPreviews:
     @handles
     async def _run_trial(self, call: RunTrial) -> Sample:
         job = build_trial_job(call.spec, uuid.uuid4().hex)
-        job = msgspec.structs.replace(job, hints={STREAM_HINT: call.stream}, sink_nodes=call.sink_nodes)
+        hints = {STREAM_HINT: call.stream, TABLES_HINT: call.tables}
+        job = msgspec.structs.replace(job, hints=hints, sink_nodes=call.sink_nodes)
         if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
             detail = (
                 f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended"

@@ -4,8 +4,9 @@ import { findKind } from './catalog.js';
 import { chooseName } from './connection-form.js';
 import { TypedSecret, decodeText } from './secrets.js';
 import { escapePattern } from './task-parts.js';
+import { writeSteps } from './transforms.js';
 
-const STREAM = '{stream}';
+export const STREAM = '{stream}';
 const LAKES = ['delta', 'iceberg'];
 
 /** Create an empty draft. `source` and `sink` become endpoints; see `createEndpoint`. */
@@ -100,22 +101,8 @@ function buildEndpoint({ entry, connection, form, options }, taken) {
   return { plugin: entry.plugin, ...(name && { connection: name }), ...engine, ...options };
 }
 
-/** The expressions come first and have a step of their own, so that a computed column can be masked or dropped. */
-function buildTransforms(draft, stream) {
-  const rules = [...draft.rules.get(stream) ?? []];
-  const dropped = rules.filter(([, rule]) => rule === 'drop').map(([column]) => column);
-  const masked = rules.filter(([, rule]) => rule !== 'drop');
-  const hiding = {
-    ...(dropped.length > 0 && { drop: dropped }),
-    ...(masked.length > 0 && { mask: Object.fromEntries(masked) }),
-    ...(masked.some(([, rule]) => rule === 'hash') && { mask_key: draft.maskKey }),
-  };
-  return [draft.expressions.get(stream) ?? {}, hiding]
-    .filter((options) => Object.keys(options).length > 0)
-    .map((options) => ({ plugin: 'fields', ...options }));
-}
-
-function setStream(task, name, settings) {
+/** Add settings to the table of one stream in `[streams]`. */
+export function setStream(task, name, settings) {
   task.streams ??= {};
   task.streams[escapePattern(name)] = { ...task.streams[escapePattern(name)], ...settings };
 }
@@ -181,7 +168,8 @@ export function buildTask(draft, { taken = [], withRun = false, only } = {}) {
   if (kind === 'schedule') addSchedule(task, draft.run);
   if (kind === 'schedule' && draft.run.isIncremental) addCursors(task, draft);
   for (const stream of new Set([...draft.rules.keys(), ...draft.expressions.keys()])) {
-    const transform = buildTransforms(draft, stream);
+    const transform = [];
+    writeSteps([transform], draft, stream);
     if (transform.length === 0 || (hasTables(draft) && !selected.some(({ name }) => name === stream))) continue;
     if (stream) setStream(task, stream, { transform });
     else task.transform = transform;

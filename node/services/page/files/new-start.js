@@ -7,7 +7,7 @@ import { h } from './dom.js';
 import { hasTables, isEndless, listSelected, mirrorsDeletes, proposeName } from './draft.js';
 import { drawField, drawProblem, drawSelect } from './form.js';
 import { icon } from './icons.js';
-import { tryTask } from './new-preview.js';
+import { tryTask } from './preview.js';
 import { storeSecrets } from './secrets.js';
 import { count, prose } from './show.js';
 
@@ -145,13 +145,21 @@ function drawCursorChoice(draft, choose) {
     const hasCursor = listSelected(draft).some(({ cursor }) => cursor);
     return hasCursor && drawField('Each run reads', drawSelect(choices, run.isIncremental, choose('isIncremental')));
   }
-  const columns = [...draft.columns.get('')?.keys() ?? []];
+  return drawColumnCursor(run, [...draft.columns.get('')?.keys() ?? []], sink.entry.info.modes, choose);
+}
+
+/**
+ * Draw the choice of `cursor` and `key` for a source without tables. `modes`: those of the sink.
+ * `choose` takes one of the two names, and returns the function that gets its new value.
+ */
+export function drawColumnCursor({ cursor, key }, known, modes, choose) {
+  const columns = [...new Set([...known, cursor, key])].filter(Boolean);
   const cursors = [['', 'All rows'], ...columns.map((name) => [name, `Rows with a higher ${name}`])];
   const keys = [['', 'None: append the rows'], ...columns.map((name) => [name, name])];
   return [
-    drawField('Each run reads', drawSelect(cursors, run.cursor, choose('cursor'))),
-    run.cursor && sink.entry.info.modes.includes('upsert')
-      && drawField('Key', drawSelect(keys, run.key, choose('key')), 'A row replaces the one with the same key.'),
+    drawField('Each run reads', drawSelect(cursors, cursor, choose('cursor'))),
+    Boolean(cursor) && modes.includes('upsert')
+      && drawField('Key', drawSelect(keys, key, choose('key')), 'A row replaces the one with the same key.'),
   ];
 }
 

@@ -5,9 +5,9 @@ import { testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import { findDefaultSchema, listSelected } from './draft.js';
 import { drawProblem, drawSelect } from './form.js';
-import { bytes, capitalize, count, emptyState, number, table } from './show.js';
+import { bytes, capitalize, count, number } from './show.js';
+import { drawTablePicker, requireSelection } from './table-picker.js';
 
-const MAX_SHOWN = 300;
 const OWN_TABLES = '_collect_'; // the tables in which a sink keeps its state
 
 /** List the tables of the source in `draft.listing`. What the user has chosen for the same tables stays. */
@@ -32,36 +32,21 @@ export function drawTablesStep(wizard) {
   const { draft } = wizard;
   const { tables, note } = draft.listing;
   const noun = draft.source.entry.tableOption;
-  const list = h('div.table-choice');
-  const summary = h('p', { role: 'status' });
+  const summary = h('p', { role: 'status' }, describeSelection(draft, noun));
   const onchange = () => {
     summary.textContent = describeSelection(draft, noun);
     wizard.invalidate();
   };
-  const showMatches = (search) => {
-    const matches = tables.filter(({ name }) => name.toLowerCase().includes(search.trim().toLowerCase()));
-    list.replaceChildren(...drawTables(draft, matches, onchange));
-  };
-  const check = () => {
-    if (!listSelected(draft).length) throw new Problem({ status: 422, detail: `Pick at least one ${noun}.` });
-  };
-  const oninput = ({ target }) => showMatches(target.value);
-  const onkeydown = ({ key }) => key !== 'Enter'; // Enter would submit the step
-  const search = h('input',
-    { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${noun}s`, oninput, onkeydown });
-  summary.textContent = describeSelection(draft, noun);
-  showMatches('');
+  const hasCursors = draft.source.entry.info.modes.includes('incremental');
+  const { search, list, help } = drawTablePicker(tables, { noun, hasCursors, onchange });
   return wizard.drawForm([
     wizard.drawHeading(`Which ${noun}s do you want?`, null, drawSchemaChoice(wizard, list), search),
     note && h('p.notice', null, `${capitalize(note)}.`),
     list,
     summary,
-    supportsCursors(draft) && h('small.quiet', null, 'The cursor is a column that grows whenever a row changes. '
-      + 'With it, a scheduled run reads only new and changed rows. An id or a time of creation misses updates.'),
-  ], { check });
+    help,
+  ], { check: () => requireSelection(tables, noun) });
 }
-
-const supportsCursors = ({ source }) => source.entry.info.modes.includes('incremental');
 
 function describeSelection(draft, noun) {
   const { tables, hasOwnTables } = draft.listing;
@@ -89,57 +74,4 @@ function drawSchemaChoice(wizard, list) {
   };
   const choices = schemas.map((name) => [name, `Schema ${name}`]);
   return schemas.length > 1 && drawSelect(choices, schema, choose, { 'aria-label': 'Schema' });
-}
-
-function drawTables(draft, tables, onchange) {
-  const noun = draft.source.entry.tableOption;
-  if (!draft.listing.tables.length) {
-    return [emptyState('database', `No ${noun}s found`, 'Go back, and check the database and the rights of the user.')];
-  }
-  const choosable = tables.filter(({ skipped }) => !skipped);
-  const boxes = new Map();
-  const select = (some, isSelected) => {
-    for (const each of some) each.isSelected = isSelected;
-    for (const [each, box] of boxes) box.checked = each.isSelected;
-    all.checked = choosable.every((each) => each.isSelected);
-    all.indeterminate = !all.checked && choosable.some((each) => each.isSelected);
-  };
-  const drawBox = (some, attributes) => h('input', {
-    ...attributes,
-    type: 'checkbox',
-    onchange: ({ target }) => {
-      select(some, target.checked);
-      onchange();
-    },
-  });
-  const all = drawBox(choosable, { 'aria-label': `All ${noun}s` });
-  const rows = tables.slice(0, MAX_SHOWN).map((each) => {
-    boxes.set(each, drawBox([each], { disabled: Boolean(each.skipped) }));
-    return { key: each.name, cells: drawCells(draft, each, boxes.get(each), onchange) };
-  });
-  const columns = [[h('label.check', null, all, capitalize(noun))], ['Rows', 'number'], ['Key', 'wide'], ['Cursor']];
-  select([], true);
-  return [
-    table(columns, rows, 'Nothing matches the filter.'),
-    tables.length > MAX_SHOWN
-      ? h('p.quiet', null, `Use the filter to see the other ${number(tables.length - MAX_SHOWN)}.`) : '',
-  ];
-}
-
-function drawCells(draft, stream, box, onchange) {
-  const { name, records, key, cursors, skipped } = stream;
-  const choose = (cursor) => {
-    stream.cursor = cursor;
-    onchange();
-  };
-  const choices = [[null, 'None: copy in full'], ...cursors.map((column) => [column, column])];
-  const hasChoice = supportsCursors(draft) && cursors.length > 0 && !skipped;
-  return [
-    h('label.check', null, box, name),
-    [number(records), stream.bytes > 0 && h('small.below', null, bytes(stream.bytes))],
-    key.length ? h('code', null, key.join(', ')) : h('span.quiet', null, 'None'),
-    hasChoice
-      ? drawSelect(choices, stream.cursor, choose, { 'aria-label': `Cursor of ${name}` })
-      : h('span.quiet', null, skipped ? `Not copied: ${skipped}` : choices[0][1]),
-  ];
 }

@@ -3,8 +3,8 @@
 import { Problem, post } from './api.js';
 import { h } from './dom.js';
 import { drawField, drawProblem, formatTask } from './form.js';
-import { tryTask } from './new-preview.js';
 import { startTask } from './new-start.js';
+import { tryTask } from './preview.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, prose, table, when } from './show.js';
 

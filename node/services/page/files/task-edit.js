@@ -2,10 +2,12 @@
 
 import { say } from './act.js';
 import { Problem, ask, get, post, taskPath } from './api.js';
+import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
 import { drawFields, drawProblem, formatLabel, formatTask, markProblems, readDefinition } from './form.js';
 import { storeSecrets } from './secrets.js';
 import { card, table } from './show.js';
+import { DataEditor } from './task-edit-data.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
 const TOML = 'application/toml';
@@ -36,7 +38,8 @@ export function renderEditor(task, mesh) {
 }
 
 async function createEditor(task, mesh) {
-  const [{ task: draft }, plugins] = await Promise.all([readDefinition(task), get('/v1/plugins')]).catch((error) => {
+  const reads = [readDefinition(task), get('/v1/plugins'), loadSystems()];
+  const [{ task: draft }, plugins] = await Promise.all(reads).catch((error) => {
     editor = null;
     throw error;
   });
@@ -46,7 +49,7 @@ async function createEditor(task, mesh) {
     runStep(session, reviewChange);
   };
   session.switcher = h('div.chips');
-  session.form = h('form', { onsubmit, oninput: () => resetReview(session) }, session.body, session.review);
+  session.form = h('form.editor', { onsubmit, oninput: () => resetReview(session) }, session.body, session.review);
   showForm(session);
   const title = h('div', null, h('h1', null, `Edit ${task.name ?? task.id}`));
   return h('div', { 'data-key': `edit ${task.id} ${performance.now()}` },
@@ -89,9 +92,10 @@ function showContent(session, ...content) {
 
 async function readText(session) {
   if (session.textarea) return session.textarea.value;
-  await storeSecrets(session.draft, session.mesh.tenant);
+  const task = session.data.buildTask();
+  await storeSecrets(task, session.mesh.tenant);
   const isUnused = ([name, value]) => name === 'limits' && Object.keys(value).length === 0;
-  return (await formatTask(Object.fromEntries(Object.entries(session.draft).filter((pair) => !isUnused(pair))))).toml;
+  return (await formatTask(Object.fromEntries(Object.entries(task).filter((pair) => !isUnused(pair))))).toml;
 }
 
 async function switchToText(session) {
@@ -112,22 +116,25 @@ function showForm(session) {
   const sinks = [draft.sink ?? []].flat();
   draft.limits ??= {};
   session.textarea = null;
+  session.data = new DataEditor(draft, session.plugins, session.mesh.tenant, () => resetReview(session));
   showContent(session,
+    session.data.root,
     card('Schedule', drawOwn(SCHEDULE_OPTIONS, draft, '')),
     draft.range && card(`Range of ${draft.range.field}`, drawOwn(RANGE_OPTIONS, draft.range, '/range')),
     card('Limits', drawOwn(LIMIT_OPTIONS, draft.limits, '/limits')),
-    renderPlugin(session, 'source', draft.source, '/source'),
+    h('div', { onchange: () => session.data.reload() }, renderPlugin(session, 'source', draft.source, '/source')),
     sinks.map((sink, index) => renderPlugin(session, 'sink', sink, index ? `/sink/${index}` : '/sink')),
-    h('p.quiet', null, 'Choose TOML to edit transforms, single streams and all other settings.'));
+    h('p.quiet', null, 'Choose TOML to edit all other settings. The form keeps them as they are.'));
 }
 
-function renderPlugin({ plugins }, kind, values, pointer) {
+function renderPlugin({ plugins, data }, kind, values, pointer) {
   const plugin = plugins.find((each) => each.kind === kind && each.name === values?.plugin);
   if (!plugin) return null;
   const isSecret = (name) => JSON.stringify(plugin.options.properties[name]).includes('"secret"');
   const names = Object.keys(plugin.options.properties ?? {});
   const belongsToConnection = (name) => !(name in values) && (name === 'url' || isSecret(name));
   const hidden = values.connection ? names.filter(belongsToConnection) : [];
+  if (kind === 'source' && data.noun) hidden.push('tables'); // they are picked from the list
   const link = values.connection && h('a', { href: `#/connections/${values.connection}` }, values.connection);
   return card(null,
     renderCardTitle(kind === 'sink' ? 'Destination' : 'Source', link && ['It uses the connection ', link, '.']),
@@ -135,6 +142,7 @@ function renderPlugin({ plugins }, kind, values, pointer) {
 }
 
 async function reviewChange(session) {
+  if (!session.textarea) await session.data.check();
   const toml = await readText(session);
   const plan = await ask('POST', taskPath(session.task.id, 'plan'), toml, TOML);
   const latest = await get(taskPath(session.task.id));
@@ -162,6 +170,10 @@ function renderChangedValue(value) {
   return value === null ? h('span.quiet', null, 'default') : h('code', null, describeSetting(value));
 }
 
+function renderLoss({ effect, tables }) {
+  return h('p.notice.bad', null, renderSentence(tables.length > 0 ? `${effect}: ${tables.join(', ')}` : effect));
+}
+
 function renderPlan(plan, isOutdated, buttons) {
   const formatPointer = (pointer) => pointer.replace('/sink/0', '/destination').split('/').slice(1)
     .map((part) => (/^\d+$/.test(part) ? Number(part) + 1 : formatLabel(part))).join(' › ');
@@ -176,6 +188,7 @@ function renderPlan(plan, isOutdated, buttons) {
     table([['Setting'], ['Now'], ['After the change']], rows),
     h(plan.starts_over ? 'div.notice' : 'div.notice.good', null,
       plan.effects.map((effect) => h('p', null, renderSentence(effect)))),
+    plan.losses.map(renderLoss),
     plan.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
     buttons);
 }
