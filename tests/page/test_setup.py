@@ -187,7 +187,12 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await enter(tab, "URL", warehouse)
     await enter(tab, "Connection name", "warehouse")
     await review(tab, "new-sink")
+    await execute(warehouse, "CREATE TABLE orders AS SELECT 1 AS id")
     await tab.click("Test and continue")
+    await tab.wait_for_text("already has rows in orders (about 1 row).")
+    await review(tab, "new-occupied")
+    await execute(warehouse, "DROP TABLE orders")
+    await tab.click("Continue anyway")
     await mask_columns(tab)
     await tab.page.get_by_label("Continuously").check()
     await tab.page.locator(".remedies pre", has_text="ALTER SYSTEM SET wal_level = logical;").wait_for()
@@ -206,6 +211,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await compare_copy(shop, warehouse)
     await repair_password(site.client, tab, shop)
     await compare_copy(shop, warehouse)
+    await edit_tables(site.client, tab, shop, warehouse)
 
 
 async def connect_to_shop(tab: BrowserTab, shop: str) -> None:
@@ -322,6 +328,40 @@ async def repair_password(client: AsyncClient, tab: BrowserTab, shop: str) -> No
     assert await wait_for_runs(client, "shop-to-warehouse", 3) == ["failed", "succeeded", "succeeded"]
 
 
+async def edit_tables(client: AsyncClient, tab: BrowserTab, shop: str, warehouse: str) -> None:
+    """Add a table, remove one, and change a mask and a filter. The other settings stay as they are."""
+    before = (await client.get_task("shop-to-warehouse")).spec
+    await tab.visit("#/tasks/shop-to-warehouse/edit")
+    await tab.page.locator(".preview td", has_text="PT: Portugal").wait_for()
+    await tab.page.get_by_label("audit_log", exact=True).check()
+    await tab.page.get_by_label("Cursor of audit_log").select_option(label="created_at")
+    await tab.page.get_by_label("products", exact=True).uncheck()
+    await enter(tab, "Filter", "code <> 'DE'")
+    await tab.page.locator(".preview td", has_text="NO: Norway").wait_for()
+    await tab.click("customers")
+    await tab.page.get_by_label("Action for email").select_option(label="Keep")
+    await tab.page.locator(".preview td", has_text="customer1@example.org").wait_for()
+    await tab.click("Review the change")
+    await tab.wait_for_text("no longer collects products")
+    await review(tab, "task-edit-tables")
+    await tab.click("Apply and run now")
+    await tab.wait_for_text("(customers: an unknown number of rows)")
+    await tab.page.locator("dialog").get_by_role("button", name="Continue").click()
+
+    assert await wait_for_runs(client, "shop-to-warehouse", 4) == ["failed", *["succeeded"] * 3]
+    for table, query in (
+        ("audit_log", "TABLE audit_log"),
+        ("customers", "SELECT id, name, email, updated_at FROM customers"),
+        ("countries", "SELECT *, code || ': ' || name FROM countries WHERE code <> 'DE'"),
+    ):
+        assert await select(warehouse, f"TABLE {table} ORDER BY 1") == await select(shop, f"{query} ORDER BY 1")
+    assert await select(warehouse, "SELECT count(*) FROM products") == [(64,)]
+    after = (await client.get_task("shop-to-warehouse")).spec
+    assert after["streams"]["audit_log"] == {"cursor": "created_at", "skip": False}
+    assert after["streams"]["products"] == {"cursor": "modified", "skip": True}
+    assert after | {"streams": None} == before | {"streams": None}
+
+
 async def is_reported_failing(client: AsyncClient, name: str) -> bool | None:
     """None: a node has not answered."""
     overview = await client.request("GET", "/v1/overview", dict)
@@ -394,7 +434,8 @@ async def test_a_plugin_of_a_third_party_gets_a_form(site: Site, tab: BrowserTab
 async def test_an_api_on_a_private_address_is_copied_to_duckdb(site: Site, tab: BrowserTab) -> None:
     async def answer(request: web.Request) -> web.Response:
         is_known = request.headers.get("Authorization") == f"Bearer {API_KEY}"
-        return web.json_response({"data": [{"id": 1, "city": "Oslo"}]}, status=200 if is_known else 401)
+        page = {"data": {"the.stores": [{"id": 1, "city": "Oslo"}]}, "meta": {"next": None}}
+        return web.json_response(page, status=200 if is_known else 401)
 
     app = web.Application()
     app.router.add_get("/{path:.*}", answer)
@@ -405,7 +446,11 @@ async def test_an_api_on_a_private_address_is_copied_to_duckdb(site: Site, tab: 
         await enter(tab, "Token", API_KEY)
         await enter(tab, "Connection name", "crm")
         await enter(tab, "Path", "stores")
-        await enter(tab, "Records", "data")
+        await tab.click("Show the response")
+        await tab.wait_for_text('[{"id":1,"city":"Oslo"}]')
+        await tab.click("Use as records")
+        await tab.click("Use as next page")
+        await tab.wait_for_text('next = "meta.next"')
         await review(tab, "new-api")
         await tab.click("Test and continue")
         await choose(tab, "Where should the data go?", "DuckDB")

@@ -194,6 +194,7 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     await shop.client.submit_task(make_task("contacts", "customers", "contacts", schedule=DAILY))
     await shop.run("contacts")
     await tab.visit("#/tasks/contacts/edit")
+    await tab.wait_for_text("customer1@example.com")
     await shop.press("Review the change")
     await tab.wait_for_text("already has this definition")
     assert await tab.page.input_value('[data-pointer="/source/table"]') == "customers"

@@ -12,6 +12,7 @@ before a change that starts the copy over.
 """
 
 import asyncio
+import functools
 import uuid
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
@@ -443,9 +444,16 @@ class TaskLosses:
     def _has_rows(self, stream: StreamDetail) -> bool:
         """Check whether the task may have written the stream. The last run may not be the one that did."""
         reader = self._reader
+        if stream.state == "skipped" and stream.name in self._uncollected_names and not reader.desired.deleted:
+            return False
         if stream.copied_at or self._spec.sites is not None or reader.facts.summaries or reader.desired.deleted:
             return True
         return any(run.records.written or run.state in ("running", "succeeded") for run in reader.list_runs())
+
+    @functools.cached_property
+    def _uncollected_names(self) -> set[str]:
+        """The streams that all runs so far have skipped."""
+        return {name for name, state in collect_stream_states(self._reader.facts).items() if state.plan.generation < 0}
 
     def _is_taken_over(self, stream: StreamDetail, *, restarts: bool) -> bool:
         """Check whether a run that accepts the sink as it is may replace rows that the task has not written."""

@@ -84,8 +84,14 @@ export function findOverwrittenTable(draft) {
   if (!hasTables(draft) || locate(source) !== locate(sink)) return undefined;
   if ((sink.options.schema ?? findDefaultSchema(source.connection)) !== listing.schema) return undefined;
   const names = listSelected(draft).map(({ name }) => name);
-  const pattern = sink.options[sink.entry.tableOption] ?? '';
-  return names.map((name) => pattern.split(STREAM).join(name)).find((written) => names.includes(written));
+  return listWrittenTables(draft).find((written) => names.includes(written));
+}
+
+/** List the tables that the task would write, if its destination is a database. */
+export function listWrittenTables(draft) {
+  const pattern = draft.sink.options[draft.sink.entry.tableOption];
+  if (!pattern) return [];
+  return hasTables(draft) ? listSelected(draft).map(({ name }) => pattern.split(STREAM).join(name)) : [pattern];
 }
 
 /** Return the schema that a connection uses unless another is named. */

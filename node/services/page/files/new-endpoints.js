@@ -11,6 +11,8 @@ import {
   buildTask, createDraft, createEndpoint, findOverwrittenTable, hasStreams, hasTables, proposeSinkOptions,
 } from './draft.js';
 import { drawField, drawFields, drawSelect } from './form.js';
+import { drawOccupiedTables, refuseOccupiedTables } from './new-occupied.js';
+import { drawResponse } from './new-response.js';
 import { readTables } from './new-tables.js';
 import { hasRole } from './role.js';
 import { storeSecrets } from './secrets.js';
@@ -67,6 +69,7 @@ export function drawDestinationStep(wizard) {
     await checkDestination(draft);
     await storeSecrets(buildTask(draft), wizard.ownTenant);
     await post('/v1/tasks/plan', buildTask(draft));
+    await refuseOccupiedTables(wizard);
   };
   const change = h('button.small', { type: 'button', onclick: () => setSink(null) }, 'Change destination');
   return drawEndpointForm(wizard, 'sink', check, change);
@@ -171,9 +174,11 @@ function drawEndpointForm(wizard, role, check, changeButton) {
     h('div.named', null, drawLogo(entry), h('span', null,
       h('h2', { tabindex: -1 }, entry.title), h('small', null, entry.text))),
     h('div.actions', null, changeButton));
-  const drawRefusal = (problem) =>
-    [drawConnectionProblem(problem, null, wizard.ownTenant), drawSkipTest(endpoint.form)];
-  return wizard.drawForm([heading, fields], { label: 'Test and continue', check, drawRefusal });
+  const drawRefusal = (problem) => drawOccupiedTables(problem, endpoint)
+    ?? [drawConnectionProblem(problem, null, wizard.ownTenant), drawSkipTest(endpoint.form)];
+  const isApi = role === 'source' && entry.plugin === 'http';
+  const response = isApi && drawResponse(wizard, () => connect(wizard, endpoint));
+  return wizard.drawForm([heading, fields, response], { label: 'Test and continue', check, drawRefusal });
 }
 
 function usesNodeFolder({ entry, connection, form }) {

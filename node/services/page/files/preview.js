@@ -171,10 +171,7 @@ export class Preview {
     }
     const stream = draft.previewed ?? '';
     const rules = draft.rules.get(stream) ?? new Map();
-    const computed = draft.expressions.get(stream)?.compute;
-    const unchanged = Object.entries(sample.fields).filter(([name]) => !rules.has(name) && !computed?.[name]);
-    const isUnchanged = rules.size === 0 && !computed;
-    draft.columns.set(stream, new Map([...isUnchanged ? [] : draft.columns.get(stream) ?? [], ...unchanged]));
+    this.#rememberColumns(stream, sample, rules);
     this.#workingRules.set(stream, [...rules]);
     this.subject.onsample?.();
     const key = this.tables.find(({ name }) => name === stream)?.key ?? [];
@@ -189,6 +186,17 @@ export class Preview {
       this.subject.showsSinks && sample.sinks.map((sink) =>
         h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
     ];
+  }
+
+  /** Note the columns of the source. The type of a masked one is known only from a sample without its mask. */
+  #rememberColumns(stream, { fields }, rules) {
+    const computed = this.draft.expressions.get(stream)?.compute ?? {};
+    const isComplete = rules.size === 0 && Object.keys(computed).length === 0;
+    const columns = new Map(isComplete ? [] : this.draft.columns.get(stream));
+    for (const [name, type] of Object.entries(fields)) {
+      if (!Object.hasOwn(computed, name)) columns.set(name, rules.has(name) ? columns.get(name) : type);
+    }
+    this.draft.columns.set(stream, columns);
   }
 
   #drawRows(sample, stream, rules, key) {

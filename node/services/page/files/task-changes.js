@@ -123,7 +123,7 @@ function separateStreams(sink, name, noun) {
   if (!option || JSON.stringify(sink).includes(STREAM)) return;
   const place = sink[option];
   const start = place.lastIndexOf(name);
-  if (start < 0) {
+  if (start < 0 || /[a-z0-9]/i.test(place.charAt(start - 1) + place.charAt(start + name.length))) {
     const message = `each ${noun} needs a place of its own, but all would be written to ${place}`;
     const example = option === 'path' ? `${place.replace(/\/$/, '')}/${STREAM}` : STREAM;
     const remedy = `write \`${example}\` there. The copy in ${place} then stays, but is no longer updated`;

@@ -32,6 +32,7 @@ export class DataEditor {
     this.shape = this.#describeSource();
     this.noun = this.shape.noun;
     this.#tables = [];
+    this.#latest += 1;
     this.choices = readChoices(task, this.shape.isSingle);
     this.saved = readChoices(task, this.shape.isSingle);
     if (task.sites) { // only a site can read its source
@@ -83,7 +84,7 @@ export class DataEditor {
 
   /** Return the task with the user's choices. Throws a Problem if they cannot be written. */
   buildTask() {
-    if (this.#tables.length > 0 && this.#tables.some(({ selected }) => selected)) requireSelection(this.#tables, this.noun);
+    if (this.#tables.some(({ selected }) => selected)) requireSelection(this.#tables, this.noun);
     return applyChoices(this.task, this.choices, { ...this.shape, tables: this.#tables });
   }
 
@@ -106,7 +107,8 @@ export class DataEditor {
   async #readTables() {
     const turn = ++this.#latest;
     const title = `${capitalize(this.noun)}s`;
-    this.#tablesCard.replaceChildren(renderCardTitle(title), h('p.waiting', null, `Reading the ${this.noun}s…`));
+    const waiting = h('p.waiting', null, `Reading the ${this.noun}s…`);
+    if (this.#tables.length === 0) this.#tablesCard.replaceChildren(renderCardTitle(title), waiting);
     try {
       await storeSecrets(this.task, this.tenant);
       const { tables } = await tryTask(this.task, { query: { tables: true } });

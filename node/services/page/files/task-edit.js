@@ -6,7 +6,7 @@ import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
 import { drawFields, drawProblem, formatLabel, formatTask, markProblems, readDefinition } from './form.js';
 import { storeSecrets } from './secrets.js';
-import { card, table } from './show.js';
+import { card, prose, table } from './show.js';
 import { DataEditor } from './task-edit-data.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
@@ -43,7 +43,8 @@ async function createEditor(task, mesh) {
     editor = null;
     throw error;
   });
-  const session = { task, mesh, plugins, draft, textarea: null, body: h('div.stack'), review: h('div.stack') };
+  const review = h('div.stack.review');
+  const session = { task, mesh, plugins, draft, textarea: null, body: h('div.stack'), review };
   const onsubmit = (event) => {
     event.preventDefault();
     runStep(session, reviewChange);
@@ -68,6 +69,7 @@ async function runStep(session, step) {
     resetReview(session);
     session.review.prepend(drawProblem(error, 'The task was not changed.'));
     markProblems(session.form, error);
+    session.review.scrollIntoView({ block: 'nearest' });
   }
 }
 
@@ -150,6 +152,7 @@ async function reviewChange(session) {
   if (Object.keys(plan.changes).length === 0) {
     resetReview(session);
     session.review.prepend(h('p.notice.info', { role: 'status' }, 'The task already has this definition.'));
+    session.review.scrollIntoView({ block: 'nearest' });
     return;
   }
   const review = renderPlan(plan, isOutdated, renderApplyButtons(session, { toml, plan, latest }));
@@ -171,12 +174,17 @@ function renderChangedValue(value) {
 }
 
 function renderLoss({ effect, tables }) {
-  return h('p.notice.bad', null, renderSentence(tables.length > 0 ? `${effect}: ${tables.join(', ')}` : effect));
+  return h('p.notice.bad', null, h('strong', null, 'This would destroy data: '),
+    prose(tables.length > 0 ? `${effect}: ${tables.join(', ')}.` : `${effect}.`));
 }
 
 function renderPlan(plan, isOutdated, buttons) {
-  const formatPointer = (pointer) => pointer.replace('/sink/0', '/destination').split('/').slice(1)
-    .map((part) => (/^\d+$/.test(part) ? Number(part) + 1 : formatLabel(part))).join(' › ');
+  const formatPart = (part, index, parts) => {
+    if (['streams', 'mask', 'compute'].includes(parts[index - 1])) return part; // the name of a table or a column
+    return /^\d+$/.test(part) ? Number(part) + 1 : formatLabel(part);
+  };
+  const formatPointer = (pointer) =>
+    pointer.replace('/sink/0', '/destination').split('/').slice(1).map(formatPart).join(' › ');
   const rows = Object.entries(plan.changes).map(([pointer, values]) => ({
     key: pointer,
     cells: [formatPointer(pointer), ...values.map(renderChangedValue)],

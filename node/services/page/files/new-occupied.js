@@ -1,0 +1,51 @@
+// Tells the user of the wizard that tables of the destination already have rows.
+
+import { Problem } from './api.js';
+import { h } from './dom.js';
+import { buildTask, listWrittenTables } from './draft.js';
+import { tryTask } from './preview.js';
+import { count, number } from './show.js';
+
+const ADDRESS_OPTIONS = ['plugin', 'connection', 'url', 'password', 'tls', 'path', 'engine', 'schema'];
+const NAMED_TABLES = 8;
+
+/** List the tables of a sink by reading it as a source. A destination that cannot be read, such as a new file, has none. */
+async function listTables(sink, plugins) {
+  if (!plugins.some(({ kind, name }) => kind === 'source' && name === sink.plugin)) return [];
+  const source = Object.fromEntries(Object.entries(sink).filter(([name]) => ADDRESS_OPTIONS.includes(name)));
+  try {
+    return (await tryTask({ source, sink: { plugin: 'discard' } }, { query: { tables: true } })).tables;
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    return [];
+  }
+}
+
+/** Throw a refusal if the task would write to tables with rows, unless the user has chosen to add to them. */
+export async function refuseOccupiedTables({ draft, plugins }) {
+  const { sink } = buildTask(draft);
+  const written = listWrittenTables(draft);
+  const place = JSON.stringify([sink, written]);
+  if (written.length === 0 || ['append', 'upsert'].includes(sink.mode) || draft.sink.acceptedPlace === place) return;
+  const occupied = (await listTables(sink, plugins)).filter(({ name, records }) => records > 0 && written.includes(name));
+  if (occupied.length > 0) throw Object.assign(new Problem({ status: 409 }), { occupied, place });
+}
+
+/** Draw a refusal of `refuseOccupiedTables`, with a button that goes on. Returns null for any other problem. */
+export function drawOccupiedTables({ occupied, place }, endpoint) {
+  if (!occupied) return null;
+  const noun = endpoint.entry.tableOption;
+  const named = occupied.slice(0, NAMED_TABLES).map(({ name, records }) => `${name} (about ${count(records, 'row')})`);
+  const more = occupied.length > NAMED_TABLES ? `, and ${number(occupied.length - NAMED_TABLES)} more` : '';
+  const accept = ({ target }) => {
+    endpoint.acceptedPlace = place;
+    target.form.requestSubmit();
+  };
+  return [
+    h('div.notice', { role: 'alert' },
+      h('p', null, h('strong', null, `The destination already has rows in ${named.join(', ')}${more}.`)),
+      h('p', null, 'A full copy fails rather than delete rows that it has not written. A task with a cursor, or a '
+        + `continuous one, may overwrite rows with the same key. To keep them apart, choose another ${noun} name.`)),
+    h('div.actions', null, h('button', { type: 'button', onclick: accept }, 'Continue anyway')),
+  ];
+}
