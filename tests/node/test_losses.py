@@ -22,6 +22,7 @@ from collect_node.schema.sites import Site, SiteTask
 from collect_node.site_status import list_backlog_losses
 from node.cli.app import run_command
 from node.cli.commands import COMMANDS, EFFECTS
+from node.execution.jobs.trial import Sample
 from node.services.tasks.store import TaskStore
 from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
@@ -200,6 +201,24 @@ def test_only_the_edited_table_is_named_and_a_removed_one_asks_nothing(shop: Sho
     shop.client.run(edited, yes=True)
     shop.client.run(spec | {"source": {**spec["source"], "exclude": ["b"]}})
     assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+
+
+def test_a_table_is_listed_and_added_without_a_question_unless_it_has_a_copy(shop: Shop) -> None:
+    spec = shop.build_spec(several=True) | INCREMENTAL
+    without_b = spec | {"streams": {"b": {"skip": True}}}
+    shop.client.run(without_b)
+    listed = shop.client.request("POST", "/v1/tasks/try", Sample, json=without_b, query={"tables": True}).tables
+    assert [(table.name, table.selected, table.task_cursor) for table in listed] == [
+        ("a", True, "id"),
+        ("b", False, "id"),
+    ]
+    plan = shop.client.plan_edit(shop.name, spec | {"streams": {"b": EDIT}})
+    assert (plan.losses, plan.starts_over) == ([], False)
+    assert "the task also collects b" in plan.effects
+    shop.client.run(spec)
+    shop.client.run(without_b)
+    plan = shop.client.plan_edit(shop.name, spec | {"streams": {"b": EDIT}})
+    assert [loss.tables for loss in plan.losses] == [("b",)]
 
 
 @pytest.mark.parametrize("sink", [{}, {"mode": "upsert", "key": ["id"], "on_delete": "delete"}], ids=["full", "mirror"])

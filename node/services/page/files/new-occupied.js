@@ -9,7 +9,7 @@ import { count, number } from './show.js';
 const ADDRESS_OPTIONS = ['plugin', 'connection', 'url', 'password', 'tls', 'path', 'engine', 'schema'];
 const NAMED_TABLES = 8;
 
-/** List the tables of a sink by reading it as a source. A destination that cannot be read, such as a new file, has none. */
+/** List the tables of a sink by reading it as a source. One that cannot be read, such as a new file, has none. */
 async function listTables(sink, plugins) {
   if (!plugins.some(({ kind, name }) => kind === 'source' && name === sink.plugin)) return [];
   const source = Object.fromEntries(Object.entries(sink).filter(([name]) => ADDRESS_OPTIONS.includes(name)));
@@ -27,7 +27,8 @@ export async function refuseOccupiedTables({ draft, plugins }) {
   const written = listWrittenTables(draft);
   const place = JSON.stringify([sink, written]);
   if (written.length === 0 || ['append', 'upsert'].includes(sink.mode) || draft.sink.acceptedPlace === place) return;
-  const occupied = (await listTables(sink, plugins)).filter(({ name, records }) => records > 0 && written.includes(name));
+  const tables = await listTables(sink, plugins);
+  const occupied = tables.filter(({ name, records }) => records > 0 && written.includes(name));
   if (occupied.length > 0) throw Object.assign(new Problem({ status: 409 }), { occupied, place });
 }
 

@@ -1,4 +1,4 @@
-// Shows the response of an HTTP API in the wizard, so that the user can pick the paths of the records and the next page.
+// Shows the response of an HTTP API in the wizard, where the user picks the paths of the records and the next page.
 
 import { Problem } from './api.js';
 import { drawConnectionProblem } from './connection-form.js';
@@ -65,13 +65,15 @@ function drawPaths(wizard, { fields, records: [record = {}] }) {
   const drawChoice = (path, value) => {
     if (!path) return h('span.quiet', null, 'Leave Records empty');
     if (value.startsWith('[')) return drawButton('records', 'Use as records', path);
-    if (['true', 'false'].includes(value)) return /more|next/i.test(path) && drawButton('has_more', 'Use as “more pages”', path);
+    const isFlag = ['true', 'false'].includes(value);
+    if (isFlag) return /more|next/i.test(path) && drawButton('has_more', 'Use as “more pages”', path);
     return /next|cursor|token|after|continu/i.test(path) && drawButton('next', 'Use as next page', path);
   };
   const rows = Object.keys(fields).map((field) => {
     const path = formatPath(field);
     const value = record[field] ?? 'null';
-    return { key: field, cells: [h('code', null, path || '@'), h('span.address', null, value), drawChoice(path, value)] };
+    const cells = [h('code', null, path || '@'), h('span.address', null, value), drawChoice(path, value)];
+    return { key: field, cells };
   });
   return table([['Path'], ['Value'], ['']], rows, 'The response is empty.');
 }

@@ -45,7 +45,7 @@ export function tryTask(task, { isWanted = () => true, query } = {}) {
 /**
  * The first rows of one stream, with the fields that change them. `subject` has:
  * - `draft`: its `columns`, `rules`, `expressions` and `previewed` are changed in place; see `createDraft`.
- * - `tables`: the streams to choose from, each with `name`, `key` and maybe a `label`. The name '' stands for the whole task.
+ * - `tables`: the streams to choose from, each with `name`, `key` and maybe a `label`. '' names the whole task.
  * - `findsStreams`: without `tables`, take the streams from the first sample.
  * - `buildTrial(stream)`: returns the task that reads this stream. `tenant`: for `storeSecrets`.
  * - `onchange(isExpression)`: called after each change. `onsample`: optional, called after each sample.
@@ -154,7 +154,8 @@ export class Preview {
       this.subject.onchange(false);
       this.load();
     };
-    const hasNewRules = String([...this.draft.rules.get(stream) ?? []]) !== String(this.#workingRules.get(stream) ?? []);
+    const rules = [...this.draft.rules.get(stream) ?? []];
+    const hasNewRules = String(rules) !== String(this.#workingRules.get(stream) ?? []);
     return [drawProblem(problem, 'The rows could not be read.'), h('div.actions', null,
       h('button', { type: 'button', onclick: () => this.load() }, 'Try again'),
       hasNewRules && h('button', { type: 'button', onclick: undo }, 'Undo the new actions'))];

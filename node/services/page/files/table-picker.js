@@ -7,6 +7,8 @@ import { bytes, capitalize, emptyState, number, table } from './show.js';
 
 const MAX_SHOWN = 300;
 const NO_CURSOR = 'None: copy in full';
+const CURSOR_HELP = 'The cursor is a column that grows whenever a row changes. '
+  + 'With it, a scheduled run reads only new and changed rows. An id or a time of creation misses updates.';
 
 /**
  * Draw the parts of the picker: `search`, `list` and `help`. It changes `isSelected` and `cursor` of the tables.
@@ -26,10 +28,10 @@ export function drawTablePicker(tables, settings) {
     oninput: ({ target }) => tables.length > 0 && showMatches(target.value),
     onkeydown: ({ key }) => key !== 'Enter', // Enter would submit the form
   });
-  const help = settings.hasCursors && h('small.quiet', null, 'The cursor is a column that grows whenever a row changes. '
-    + 'With it, a scheduled run reads only new and changed rows. An id or a time of creation misses updates.');
+  const help = settings.hasCursors && h('small.quiet', null, CURSOR_HELP);
+  const advice = 'Check the database and the rights of the user.';
   if (tables.length > 0) showMatches('');
-  else list.append(emptyState('database', `No ${settings.noun}s found`, 'Check the database and the rights of the user.'));
+  else list.append(emptyState('database', `No ${settings.noun}s found`, advice));
   return { search, list, help };
 }
 
@@ -64,9 +66,8 @@ function drawTables(tables, settings) {
     boxes.set(each, drawBox([each], { disabled: !isChoosable(each) }));
     return { key: each.name, cells: drawCells(each, boxes.get(each), settings) };
   });
-  const columns = [
-    [h('label.check', null, all, capitalize(noun))], ['Rows', 'number'], ['Key', 'wide'], [hasCursors ? 'Cursor' : 'Note'],
-  ];
+  const title = h('label.check', null, all, capitalize(noun));
+  const columns = [[title], ['Rows', 'number'], ['Key', 'wide'], [hasCursors ? 'Cursor' : 'Note']];
   select([], true);
   return [
     table(columns, rows, 'Nothing matches the filter.'),

@@ -8,6 +8,7 @@ import { readExpressions, readRules, writeSteps } from './transforms.js';
 const FULL_MODES = ['full', 'replace'];
 const PLACE_OPTIONS = ['table', 'collection', 'path'];
 
+const isPattern = (name) => /[*?[]/.test(name);
 const listSinks = (task) => [task.sink ?? []].flat();
 const getSettings = (task, name) => task.streams?.[escapePattern(name)];
 
@@ -18,7 +19,7 @@ function copyTask(value) {
   return Object.fromEntries(Object.entries(value).map(([name, inner]) => [name, copyTask(inner)]));
 }
 
-/** Return the steps of the task that concern only this stream, or with '' all of them, as `transforms.js` takes them. */
+/** Return the steps of only this stream, or with '' those that all streams share, as `transforms.js` takes them. */
 function listSteps(task, stream, isSingle) {
   const shared = (task.transform ?? []).filter((step) => isSingle || (step.stream ?? '') === stream);
   return stream ? [shared, getSettings(task, stream)?.transform ?? []] : [shared];
@@ -114,7 +115,9 @@ function widenTask(task, noun, isMirror) {
   const cursor = task.incremental?.field;
   if (isMirror) task.source.tables = [escapePattern(name)];
   else task.streams = { '*': { skip: true }, [escapePattern(name)]: { skip: false } };
-  setStream(task, name, { ...(key && { key: [key].flat() }), ...(cursor && { cursor }), ...(transform && { transform }) });
+  if (key) setStream(task, name, { key: [key].flat() });
+  if (cursor) setStream(task, name, { cursor });
+  if (transform) setStream(task, name, { transform });
 }
 
 /** Put `{stream}` where the destination has the name of the table, so that this table is written to the same place. */
@@ -148,17 +151,17 @@ function addTable(task, name) {
   const { source } = task;
   removeName(source, 'exclude', name);
   if (source.tables) source.tables = [...new Set([...source.tables, escapePattern(name)])];
-  if (!source.tables || Object.values(task.streams ?? {}).some(({ skip }) => skip)) setStream(task, name, { skip: false });
+  const hasSkips = Object.values(task.streams ?? {}).some(({ skip }) => skip);
+  if (hasSkips || !source.tables) setStream(task, name, { skip: false });
 }
 
 /** The settings of the table stay in the task, so that it has its masks if it is added again. */
 function removeTable(task, name, isMissing) {
   const { source } = task;
   const { skip, ...settings } = getSettings(task, name) ?? {};
-  const hasPatterns = source.tables?.some((pattern) => /[*?[]/.test(pattern));
-  const isListed = source.tables?.length > 1 && !hasPatterns;
+  const isListed = source.tables?.length > 1 && !source.tables.some(isPattern);
   const isSkippedByDefault = task.streams?.['*']?.skip
-    && !Object.entries(task.streams).some(([pattern, other]) => /[*?[]/.test(pattern) && other.skip === false);
+    && !Object.entries(task.streams).some(([pattern, other]) => isPattern(pattern) && other.skip === false);
   if (isMissing || ((isListed || isSkippedByDefault) && Object.keys(settings).length === 0)) {
     if (source.tables?.length > 1) removeName(source, 'tables', name);
     delete task.streams?.[escapePattern(name)];
@@ -179,7 +182,7 @@ function writeCursors(task, picked) {
 /** Without a mode that says so, a table that lacks the cursor of the task would be copied with a warning. */
 function writeCursor(task, { name, cursor }) {
   const hasPatterns = Object.entries(task.streams ?? {})
-    .some(([pattern, other]) => /[*?[]/.test(pattern) && (other.cursor || other.mode));
+    .some(([pattern, other]) => isPattern(pattern) && (other.cursor || other.mode));
   setStream(task, name, {});
   const settings = getSettings(task, name);
   delete settings.cursor;

@@ -66,7 +66,8 @@ export class DataEditor {
   /** `noun`: the option that names one table, if the task can pick tables. `isSingle`: it has one stream. */
   #describeSource() {
     const { source = {}, mode, streams, combine_streams: isCombined } = this.task;
-    const entry = listEntries('source', this.plugins).find(({ plugin, changes }) => [plugin, changes].includes(source.plugin));
+    const entry = listEntries('source', this.plugins)
+      .find(({ plugin, changes }) => [plugin, changes].includes(source.plugin));
     const isWhole = Boolean(source.query || isCombined || mode === 'range');
     const noun = isWhole ? undefined : entry?.tableOption;
     const hasStreams = noun ? !source[noun] : Boolean(streams) || ['airbyte', 'singer'].includes(source.plugin);
@@ -88,12 +89,14 @@ export class DataEditor {
     return applyChoices(this.task, this.choices, { ...this.shape, tables: this.#tables });
   }
 
-  /** Try each stream whose filter or masks have changed. Throws the first refusal. */
+  /** Try the streams with new filters or masks, and one new table: a mirror then checks all. Throws a refusal. */
   async check() {
     const describe = ({ rules, expressions }, stream) =>
       JSON.stringify([[...rules.get(stream) ?? []], expressions.get(stream) ?? {}]);
     const streams = [...new Set([...this.choices.rules.keys(), ...this.choices.expressions.keys()])];
-    await this.preview?.checkStreams(streams.filter((name) => describe(this.choices, name) !== describe(this.saved, name)));
+    const changed = streams.filter((name) => describe(this.choices, name) !== describe(this.saved, name));
+    const added = this.#tables.find(({ selected, isSelected }) => isSelected && !selected);
+    await this.preview?.checkStreams(new Set([...changed, ...added ? [added.name] : []]));
   }
 
   /** The only table of a task has the name '' in the choices, also after others were added. */
@@ -113,7 +116,8 @@ export class DataEditor {
       await storeSecrets(this.task, this.tenant);
       const { tables } = await tryTask(this.task, { query: { tables: true } });
       if (turn !== this.#latest) return;
-      this.#tables = tables.filter(({ missing, selected }) => selected || !missing).map((table) => this.#adoptTable(table));
+      const shown = tables.filter(({ missing, selected }) => selected || !missing);
+      this.#tables = shown.map((table) => this.#adoptTable(table));
       this.#showTables(title);
       this.#offerTables();
       this.preview.load();
@@ -155,7 +159,8 @@ export class DataEditor {
     const added = picked.filter(({ selected }) => !selected).length;
     const removed = this.#tables.filter(({ selected, isSelected }) => selected && !isSelected).length;
     const changes = [added > 0 && `${number(added)} added`, removed > 0 && `${number(removed)} removed`];
-    return `${[`${number(picked.length)} of ${count(this.#tables.length, this.noun)}`, ...changes].filter(Boolean).join(', ')}.`;
+    const share = `${number(picked.length)} of ${count(this.#tables.length, this.noun)}`;
+    return `${[share, ...changes].filter(Boolean).join(', ')}.`;
   }
 
   /** Give the preview the picked tables. Returns true if it shows another one now. */

@@ -19,7 +19,7 @@ export function readExpressions(lists) {
   return { ...(joined && { where: joined }), ...(compute && { compute: { ...compute } }) };
 }
 
-/** Map each hidden column, by its last name, to the steps that hide it: each `step`, the `name` there, and the `rule`. */
+/** Map each hidden column, by its last name, to where it is hidden: each `step`, the `name` there, and the `rule`. */
 function locateRules(lists) {
   let places = new Map();
   for (const step of listFieldSteps(lists)) {
@@ -34,7 +34,8 @@ function locateRules(lists) {
 }
 
 /** Map each hidden column to 'drop', or to the kind of its mask. */
-export const readRules = (lists) => new Map([...locateRules(lists)].map(([name, places]) => [name, places.at(-1).rule]));
+export const readRules = (lists) =>
+  new Map([...locateRules(lists)].map(([name, places]) => [name, places.at(-1).rule]));
 
 /** Change the steps so that they have the expressions and the rules that `draft` has for this stream. */
 export function writeSteps(lists, draft, stream) {
@@ -51,7 +52,7 @@ export function writeSteps(lists, draft, stream) {
   }
 }
 
-/** New expressions get the first step, so that a computed column can be masked or dropped. Returns the changed steps. */
+/** New expressions come first, so that a computed column can be masked or dropped. Returns the changed steps. */
 function writeExpressions(lists, wanted) {
   const current = readExpressions(lists);
   const names = EXPRESSIONS.filter((name) => JSON.stringify(current[name]) !== JSON.stringify(wanted[name]));
