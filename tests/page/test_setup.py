@@ -46,7 +46,7 @@ INSERT INTO orders SELECT n, 1 + n % 480, n % 977 / 4.0, (ARRAY['paid', 'shipped
   timestamptz '2024-03-01Z' + n * interval '1 min' FROM generate_series(1, 3200) n;
 INSERT INTO products SELECT 'SKU-' || n, 'Product ' || n, n * 1.25, '2024-02-01' FROM generate_series(1, 64) n;
 INSERT INTO countries VALUES ('DE', 'Germany'), ('PT', 'Portugal'), ('NO', 'Norway');
-INSERT INTO audit_log SELECT now(), 'login' FROM generate_series(1, 900);
+INSERT INTO audit_log SELECT '2024-03-01Z', 'login' FROM generate_series(1, 900);
 ANALYZE customers, orders, products, countries, audit_log;
 CREATE TABLE salaries (id int PRIMARY KEY);
 GRANT SELECT ON customers, orders, products, countries, audit_log TO locked;
@@ -187,7 +187,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await enter(tab, "URL", warehouse)
     await enter(tab, "Connection name", "warehouse")
     await review(tab, "new-sink")
-    await execute(warehouse, "CREATE TABLE orders AS SELECT 1 AS id")
+    await execute(warehouse, "CREATE TABLE orders AS SELECT 1 AS id; ANALYZE orders")
     await tab.click("Test and continue")
     await tab.wait_for_text("already has rows in orders (about 1 row).")
     await review(tab, "new-occupied")
