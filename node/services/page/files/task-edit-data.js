@@ -136,7 +136,8 @@ export class DataEditor {
     const earlier = this.#tables.find(({ name }) => name === table.name);
     const proposed = !table.selected && this.task.incremental ? table.cursor : null;
     const adopted = { ...table, isSelected: table.selected, cursor: table.task_cursor ?? proposed };
-    if (table.missing) adopted.skipped = 'the source does not have it';
+    const mayBeView = this.shape.isSingle; // views are not listed
+    if (table.missing && !mayBeView) adopted.skipped = 'the source does not have it';
     if (earlier && earlier.isSelected !== earlier.selected) adopted.isSelected = earlier.isSelected;
     if (earlier && earlier.cursor !== earlier.task_cursor) adopted.cursor = earlier.cursor;
     return adopted;
