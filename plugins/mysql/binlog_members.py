@@ -18,7 +18,7 @@ Member = str | bytes | None
 
 SEARCH_MILLISECONDS = 5000
 """How long MySQL may search a table for a row that has a member."""
-_WIDE_CHARSETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030")
+WIDE_CHARSETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030")
 _MEMBER = re.compile(r"'((?:[^'\\]|''|\\.)*)'", re.DOTALL)
 _ESCAPES = {"''": "'", r"\0": "\0", r"\n": "\n", r"\r": "\r", r"\Z": "\x1a", "\\\\": "\\"}
 
@@ -28,7 +28,7 @@ def parse_members(declaration: str, charset: str) -> list[Member]:
     members: list[Member] = ["" if charset else b""]
     for escaped in _MEMBER.findall(declaration):
         text = re.sub(r"''|\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), escaped)
-        members.append(None if not charset or ("?" in text and charset in _WIDE_CHARSETS) else text)
+        members.append(None if not charset or ("?" in text and charset in WIDE_CHARSETS) else text)
     return members
 
 

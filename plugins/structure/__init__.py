@@ -20,6 +20,7 @@
     expressions      translates its defaults, checks and other expressions
 
     parsing          parses CREATE TABLE of MySQL and SQLite, from the `tokens` of their SQL
+    emoji            finds the characters that MySQL shows as "?" in a definition
     programs         reads their views, triggers, routines and events
     quoting          writes names and texts for PostgreSQL
 

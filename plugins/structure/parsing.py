@@ -32,9 +32,13 @@ class ExpressionTokens(NamedTuple):
 
 @dataclasses.dataclass
 class ParsedField:
-    """A column. `is_counter`: it has AUTO_INCREMENT. `collation`: SQLite's, in upper case."""
+    """A column. `is_counter`: it has AUTO_INCREMENT. `collation`: SQLite's, in upper case.
+
+    `arguments`: those of its type in MySQL, such as the members of an ENUM.
+    """
 
     name: str
+    arguments: Sequence[Token] = ()
     default: ExpressionTokens | None = None
     generated: ExpressionTokens | None = None
     on_update: ExpressionTokens | None = None
@@ -171,7 +175,7 @@ class _ItemParser:
         if first.kind == "name" if self._is_mysql else first.keyword not in _SQLITE_CONSTRAINTS:
             self._column = ParsedField(reader.take().value)
             self._table.columns.append(self._column)
-            self._skip_type()
+            self._column.arguments = self._take_type()
         while reader:
             try:
                 if not (self._parse_constraint() or self._parse_modifier() or self._parse_attribute()):
@@ -181,15 +185,15 @@ class _ItemParser:
             except NotUnderstood as error:
                 self._table.unknown.setdefault(self._text, str(error))
 
-    def _skip_type(self) -> None:
+    def _take_type(self) -> Sequence[Token]:
+        """Return `ParsedField.arguments`."""
         reader = self._reader
         if self._is_mysql:
             reader.take()
-            if reader.peek().kind == "group":
-                reader.take()
-        else:
-            while reader and reader.peek().keyword not in _AFTER_TYPE:
-                reader.take()
+            return reader.take_group() if reader.peek().kind == "group" else ()
+        while reader and reader.peek().keyword not in _AFTER_TYPE:
+            reader.take()
+        return ()
 
     def _take_name(self) -> str:
         name = self._constraint_name

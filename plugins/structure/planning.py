@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Database
+from plugins.structure.emoji import restore_defaults, restore_members
 from plugins.structure.inventory import Inventory, is_own_table, take_inventory
 from plugins.structure.plan import Finding, StructurePlan
 from plugins.structure.prepared import match_names, plan_prepared
@@ -56,7 +57,10 @@ async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[
 async def _plan_new_tables(source: Database, sink: Database, inventory: Inventory) -> StructurePlan:
     if isinstance(source, Postgresql):
         return await plan_same_postgresql(source, sink, inventory)
+    if isinstance(source, Mysql):
+        inventory.findings += await restore_defaults(source, inventory)
     if isinstance(source, Mysql) and isinstance(sink, Mysql):
+        inventory.findings += await restore_members(source, inventory)
         return await plan_same_mysql(source, sink, inventory)
     return await plan_translation(source, sink, inventory)
 

@@ -98,7 +98,7 @@ class SourceTables:
             await self._check_rows(sink, table)
             await self._measure_indexed_columns(table)
             if isinstance(self._source, Mysql):
-                await self._read_hidden_texts(table)
+                await self._read_stored_members(table)
 
     def resolve_reference(self, table: SourceTable, key: ParsedForeignKey) -> Reference | None:
         """Return a foreign key with the exact names. None: its parent or one of the columns is not migrated."""
@@ -205,7 +205,7 @@ class SourceTables:
             for column, length in zip(measured.values(), row, strict=True):
                 column.max_bytes = length or 0
 
-    async def _read_hidden_texts(self, table: SourceTable) -> None:
+    async def _read_stored_members(self, table: SourceTable) -> None:
         """SHOW CREATE writes an emoji as "?". An ENUM column has '' where a lenient server was given another value."""
         source = self._source
         quoted = source.quote_name(table.name)
@@ -216,12 +216,6 @@ class SourceTables:
                 where = "" if "?" in declaration else f"WHERE {name} = 0 LIMIT 1"
                 rows = await source.fetch_rows(f"SELECT DISTINCT {name} FROM {quoted} {where}")
                 column.stored_members = sorted(value for (value,) in rows if isinstance(value, str))
-            default = column.parsed.default
-            if default and default.tokens[0].kind == "text" and "?" in default.text and "utf8mb4" in declaration:
-                statement = f"SELECT DEFAULT({name}) FROM (SELECT 1) AS _collect LEFT JOIN {quoted} ON true LIMIT 1"
-                [[value]] = await source.fetch_rows(statement)
-                if isinstance(value, str):
-                    column.parsed.default = default._replace(tokens=[default.tokens[0]._replace(value=value)])
 
     async def _check_rows(self, sink: Database, table: SourceTable) -> None:
         """A column with zero dates must allow NULL in their place, unless it is part of the primary key."""

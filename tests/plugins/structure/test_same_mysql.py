@@ -119,6 +119,29 @@ async def test_an_invalid_member_of_an_enum_is_an_obstacle(mariadb: str) -> None
     assert move.list_names("obstacle") == ["invalid-enum:t.bad"]
 
 
+@pytest.mark.parametrize(("server", "losses"), [("mariadb", []), ("mysql8", ["emoji:checked", "emoji:unused.mood"])])
+async def test_an_emoji_in_a_definition_arrives_or_is_a_loss(
+    server: str, losses: list[str], request: pytest.FixtureRequest
+) -> None:
+    url = request.getfixturevalue(server)
+    source, sink, move = prepare_move(
+        url,
+        url,
+        r"""CREATE TABLE t (
+          optional varchar(9) DEFAULT 'a\\''😀', required char(9) NOT NULL DEFAULT '😀',
+          asked char(9) NOT NULL DEFAULT '?', wide varchar(9) CHARSET utf16 DEFAULT '😀') CHARSET utf8mb4;
+        CREATE TABLE checked (word varchar(9), CHECK (word <> '😀')) CHARSET utf8mb4;
+        CREATE TABLE unused (mood enum('😀', 'why?'), tags set('a')) CHARSET utf8mb4""",
+    )
+    await move.make_plan()
+    assert move.list_names("loss") == losses
+    await move.build(PHASES[:1])
+    for db in source, sink:
+        db.run("INSERT INTO t () VALUES ()", "INSERT INTO unused (mood) VALUES (1), (2)")
+    assert sink.read_table("t") == source.read_table("t")
+    assert (sink.read_table("unused") == source.read_table("unused")) == (not losses)
+
+
 async def test_missing_privileges_and_types_are_named(mariadb: str, mysql8: str) -> None:
     source, sink, move = prepare_move(
         mariadb,

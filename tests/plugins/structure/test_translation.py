@@ -26,7 +26,7 @@ CREATE TABLE shops (
 CREATE TABLE sales (
   id int PRIMARY KEY, shop bigint unsigned, code int, amount int unsigned DEFAULT 3 COMMENT 'a\\b',
   state enum('open', 'it''s', 'a,b') NOT NULL, tags set('x', 'y') DEFAULT 'x,y', price decimal(6, 2) DEFAULT -1.5,
-  title varchar(20) DEFAULT 'a\\b''c\n😀?', raw binary(4) DEFAULT '', magic varbinary(4) DEFAULT 0xff00fe,
+  title varchar(20) NOT NULL DEFAULT 'a\\b''c\n😀?', raw binary(4) DEFAULT '', magic varbinary(4) DEFAULT 0xff00fe,
   shown tinyint(1) DEFAULT 1, level tinyint(1) DEFAULT 2, flag bit(1) DEFAULT b'1', mask bit(4) DEFAULT b'101',
   day date DEFAULT '2020-02-29', at_time time DEFAULT '10:00:00', sum int DEFAULT (1 + 2), ratio double DEFAULT 1e-7,
   twice bigint AS (amount * 2) STORED, label varchar(40) AS (concat(state, '-', id)) VIRTUAL,
