@@ -440,7 +440,6 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
             await self._seen_keys.create_index()
         if not self.context.site:
-            await verify.has_joined_collection(self._target, context.task)  # it stores the answer for later runs
             await self._create_key_index(context.key)
         return checkpoint
 
