@@ -149,6 +149,9 @@ class SourceTables:
             definition = definitions.get(own.name) or ParsedField(own.name)
             definition.is_counter |= bool(source.rowid_column) and own.key_type == source.rowid_column
             column = SourceColumn(own, definition, postgresql_types.choose_column(target))
+            if twin := table.columns.get(own.name.lower()):  # SQLite ignores only the case of ASCII letters
+                message = f"its name differs only in case from that of the column {twin.name}"
+                self.findings.append(Finding("obstacle", "name", f"{name}.{own.name}", message, "rename one of them"))
             table.columns[own.name.lower()] = column
             default = definition.default.text.strip("'") if definition.default else "0"
             is_number = definition.is_counter or (default.lstrip("-").isdigit() and default not in ("0", "1"))

@@ -273,6 +273,7 @@ async def test_one_plan_names_all_that_sqlite_loses(tmp_path: Path, postgresql: 
                            parent TEXT REFERENCES tags, kind TEXT REFERENCES tags (parent), lost REFERENCES nowhere);
         CREATE TABLE _collect_mine (id INT);
         CREATE TABLE _collection (mixed BLOB);
+        CREATE TABLE twins (Ä TEXT, ä TEXT);
         INSERT INTO _collection VALUES (x'00'), ('text');
         CREATE VIRTUAL TABLE search USING fts5(body);
         CREATE VIEW names AS SELECT name FROM tags;
@@ -280,7 +281,7 @@ async def test_one_plan_names_all_that_sqlite_loses(tmp_path: Path, postgresql: 
         INSERT INTO tags (name, slug, parent) VALUES (NULL, 'a' || char(0), 'gone')""",
     )
     await move.make_plan()
-    assert move.list_names("obstacle") == ["nul:tags.slug"]
+    assert move.list_names("obstacle") == ["name:twins.ä", "nul:tags.slug"]
     assert "primary-key:tags" in move.list_names("note")
     assert move.list_names("loss") == [
         "blobs:_collection.mixed",
