@@ -23,6 +23,7 @@ _OWNER = re.compile(
 """Finds the table in a statement that creates one of its parts."""
 _CONSTRAINT = re.compile(rf"ALTER TABLE (ONLY )?{_NAME}\.{_NAME}\s+ADD CONSTRAINT ({_NAME}) (PRIMARY KEY)?")
 _PARTS = {"CONSTRAINT", "CHECK CONSTRAINT", "FK CONSTRAINT", "INDEX", "TRIGGER", "RULE", "POLICY", "DEFAULT"}
+_SECRET_SETTING = re.compile(r"secret|passw|token|credential|key$", re.IGNORECASE)
 _KINDS = {
     "FK CONSTRAINT": "foreign-key",
     "CHECK CONSTRAINT": "constraint",
@@ -61,7 +62,7 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
         else:
             plan.statements.append(_build_statement(source, entry, "tables"))
     plan.statements += _arrange_late_entries(source, after)
-    plan.statements += await _copy_settings(source, sink)
+    await _copy_settings(source, sink, plan)
     catalog = await read_catalog(source)
     plan.expected = [replace(entry, definition="") for entry in catalog if entry.table not in excluded]
     withdraw_statements(plan, await rehearse_plan(sink, plan))
@@ -114,15 +115,20 @@ def build_refresh(db: Database, view: str) -> DdlStatement:
     return DdlStatement("finish", "materialized-view", view, f"{sql};\nSET LOCAL search_path = ''")
 
 
-async def _copy_settings(source: Database, sink: Database) -> list[DdlStatement]:
-    """Copy those settings of the database that change what the application's statements mean."""
+async def _copy_settings(source: Database, sink: Database, plan: StructurePlan) -> None:
+    """Copy those settings of the database that change what the application's statements mean.
+
+    One that may hold a secret is a loss instead, because the statements of a plan are printed and stored.
+    """
     [[database]] = await sink.fetch_rows("SELECT quote_ident(current_database())")
-    statements = []
     for name, value in await source.fetch_rows(f"SELECT name, value FROM ({_SETTINGS}) AS s WHERE is_copied"):  # noqa: S608
+        if _SECRET_SETTING.search(name):
+            message = "this setting of the database may hold a secret, so it is not copied"
+            plan.findings.append(Finding("loss", "setting", name, message, "set it with ALTER DATABASE in the sink"))
+            continue
         change = f"ALTER DATABASE {database} SET {sink.quote_name(name)} FROM CURRENT"
         sql = f"SELECT set_config({quote_text(name)}, {quote_text(value)}, true);\n{change}"
-        statements.append(DdlStatement("finish", "setting", name, sql))
-    return statements
+        plan.statements.append(DdlStatement("finish", "setting", name, sql))
 
 
 def _is_unchecked(sql: str) -> bool:

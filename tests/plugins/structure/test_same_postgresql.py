@@ -155,7 +155,9 @@ async def test_settings_that_the_application_relies_on_arrive(postgresql: str) -
     source, sink, move = await prepare(postgresql, 'CREATE SCHEMA "My app" CREATE TABLE notes (id int)')
     for setting in ('search_path = "My app", public', "timezone = 'Asia/Tokyo'", "work_mem = '9MB'"):
         source.run(f"ALTER DATABASE {source.name} SET {setting}")
-    assert (await move.make_plan()).list_open_findings([]) == []
+    source.run(f"ALTER DATABASE {source.name} SET app.jwt_secret = 'hunter2'")
+    assert (await move.make_plan()).list_open_findings(["setting:app.jwt_secret"]) == []
+    assert (move.list_names("loss"), "hunter2" in repr(move.plan)) == (["setting:app.jwt_secret"], False)
     assert [finding.message[-10:] for finding in move.plan.findings if finding.kind == "settings"] == [": work_mem"]
     await move.build()
     question = "SELECT count(*), current_setting('timezone') AS zone, current_setting('search_path') FROM notes"
