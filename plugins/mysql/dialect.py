@@ -619,7 +619,7 @@ class Mysql(ServerDatabase):
         return await read_definitions(self, schema, table, is_mariadb=self._mariadb)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        values = ", ".join(f"COALESCE(CRC32({column.quoted}), -1)" for column in columns)
+        values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
         row = f"CRC32(CONCAT_WS(',', {values}))"
         [[count, total]] = await self.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
         return f"{count} {total}"
