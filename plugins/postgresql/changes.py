@@ -114,7 +114,7 @@ class PostgresqlChangesOptions(SqlChangesOptions):
             "The name of the replication slot, and of the task's own publication. No other task may use it. By "
             "default it is derived from the task.",
             "collect_shop",
-            pattern=r"^[a-z0-9_]{0,63}$",
+            pattern=r"^([a-z_][a-z0-9_]{0,62})?$",
         ),
     ] = ""
     temporary_slot: Annotated[

@@ -79,7 +79,7 @@ async def find_hidden_objects(source: Mysql, inventory: Inventory) -> list[Findi
     [[scheduler]] = await source.fetch_rows("SELECT @@event_scheduler")
     if scheduler == "ON":
         needed["events"] = ("EVENT",)
-    if all("TRIGGER" in privileges.get(table, ()) for table in inventory.tables):
+    if all({"TRIGGER", "ALL PRIVILEGES"} & privileges.get(table, set()) for table in inventory.tables):
         del needed["triggers"]
     return [
         Finding(

@@ -11,8 +11,8 @@ from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
 from node.systems import load_systems
+from plugins.table_names import INTERNAL_PREFIX
 
-_OWN_TABLES = "_collect_"
 _NARROWING_OPTIONS = frozenset({"exclude", "key", "query", "stream"})
 
 
@@ -53,7 +53,7 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
             table.task_cursor = cursor
         if pattern := next((pattern for pattern in patterns if streams.matches_stream(pattern, name)), None):
             table.skipped = f"the source excludes {pattern}"
-        if not name.startswith(_OWN_TABLES):
+        if not name.startswith(INTERNAL_PREFIX):
             tables.append(table)
     return tables[:MAX_STREAMS]
 
