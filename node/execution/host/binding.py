@@ -184,7 +184,7 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
 class NameBinder:
     """The names of one job. `spec`: that of the whole task. `found`: what this job adds to `Job.names`.
 
-    `hides`: a transform masks or drops a field. `needs_sample`: a transform names a field of the source.
+    `hides`: a transform masks or drops a field. `needs_sample`: it does that, or names a field of the source.
     `warn` adds a warning to the run, and `accept_command` is the command that accepts what is held back.
     """
 
@@ -206,7 +206,7 @@ class NameBinder:
         self._alerts: list[str] = []
         self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
         self.hides = bool(self.transforms) and any(names.hides for names in self.transforms)
-        self.needs_sample = bool(self.transforms) and any(names.uses for names in self.transforms)
+        self.needs_sample = self.hides or any(names.uses for names in self.transforms)
         has_keys = bool(spec.streams) and any(rule.key for rule in spec.streams.values())
         has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
         self.is_needed = bool(self.transforms or has_keys or has_sink_names)
