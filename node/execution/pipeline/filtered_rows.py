@@ -34,7 +34,7 @@ from node.execution.pipeline.traced_transforms import (
     select_fields,
     take_records,
 )
-from node.execution.pipeline.versions import MAX_REMEMBERED_KEYS, is_older, list_values, parse_version
+from node.execution.pipeline.versions import MAX_REMEMBERED_KEYS, is_older, list_values, parse_version, spell_names
 from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
 
@@ -83,7 +83,7 @@ class FilteredRows:
         is_complete = self._starts_empty and has_key
         if is_unique and not is_opaque and (is_complete or not drops_rows):
             return result, None
-        self._spell_key(result)
+        self._key = spell_names(result, self._key)
         stored = collect_identities(result.records, self._key)
         if not is_unique:
             if (has_key or self._reads_tables) and (len(stored) < len(result.records) or stored & self._passed):
@@ -156,9 +156,8 @@ class FilteredRows:
         owners = {}
         async with contextlib.aclosing(read_rows_by_key(self._plugins, readable[0], stream, wanted)) as batches:
             async for batch in batches:
-                spellings = {name.casefold(): name for name in list_batch_fields(batch)}
-                stored_key = [spellings.get(name.casefold(), name) for name in self._key]
-                stored_primary = [spellings.get(name.casefold(), name) for name in primary]
+                stored_key = spell_names(batch, self._key)
+                stored_primary = spell_names(batch, primary)
                 for row in select_fields(batch.records, [*stored_key, *stored_primary]):
                     if (identity := identify_record(row, stored_key)) in gone:
                         if not all(isinstance(row.get(name), _PLAIN_CLASSES) for name in stored_primary):
@@ -170,12 +169,6 @@ class FilteredRows:
         if not self._transforms.is_opaque:
             self._transforms.map_keys(replace(batch, records=[], schema=Schema()), probes=False)
         return self._transforms.is_opaque
-
-    def _spell_key(self, result: Batch) -> None:
-        """Many sinks ignore the case of a key."""
-        names = list_batch_fields(result)
-        spellings = {name.casefold(): name for name in names}
-        self._key = [name if name in names else spellings.get(name.casefold(), name) for name in self._key]
 
     def _remember_keys(self, stored: set[Identity]) -> None:
         if len(self._passed) < MAX_REMEMBERED_KEYS:

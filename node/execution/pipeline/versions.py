@@ -13,14 +13,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Comparable, Record, ordering
-from collect_node.plugin.values import to_json_value
+from collect_node.plugin import Batch, Columns, Comparable, Record, Type, ordering
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.values import convert_value, infer_type, to_json_value
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import read_rows_by_key
+from plugins.transforms.exact_values import describe_field
 
 MAX_REMEMBERED_KEYS = 2_000_000
 """Keys whose versions one shard remembers. They take about 400 MB."""
 Identity = tuple[str, ...]
+_RESPELLED_KINDS = ("date", "datetime", "timestamp", "time", "decimal", "uuid")
 
 
 class VersionFilter:
@@ -38,7 +41,7 @@ class VersionFilter:
         self.dropped = 0
 
     async def drop_older_records(self, batch: Batch) -> Batch:
-        keys, versions = self._list_versions(batch.records)
+        keys, versions = self._list_versions(batch)
         late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
         stored = await self._read_stored_versions(batch.stream, late) if late else {}
         kept = []
@@ -70,9 +73,10 @@ class VersionFilter:
             "have replaced a newer one; deliver the files and their lines in that order"
         )
 
-    def _list_versions(self, records: Sequence[Record]) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:
-        keys = [*zip(*(list_values(records, name) for name in self._key), strict=True)]
-        return keys, [*map(parse_version, list_values(records, self._field))]
+    def _list_versions(self, batch: Batch) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:
+        *key, field = spell_names(batch, [*self._key, self._field])
+        keys = [*zip(*(list_values(batch.records, name) for name in key), strict=True)]
+        return keys, [*map(parse_version, list_values(batch.records, field))]
 
     async def _read_stored_versions(
         self, stream: str, keys: Sequence[Sequence[Any]]
@@ -82,11 +86,15 @@ class VersionFilter:
             self._warn_of_unknown_order("the sink cannot be read")
             return {}
         stored = {}
+        asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[Identity]]] = {}
         batches = read_rows_by_key(self._plugins, self._index, stream, [*wanted.values()])
         async with contextlib.aclosing(batches):
             async for batch in batches:
-                for key, version in zip(*self._list_versions(batch.records), strict=True):
-                    if (identity := _identify_key(key)) in wanted:
+                targets = tuple(_find_key_type(batch, name) for name in spell_names(batch, self._key))
+                if targets not in asked:
+                    asked[targets] = _group_keys(keys, targets)
+                for key, version in zip(*self._list_versions(batch), strict=True):
+                    for identity in asked[targets].get(_convert_key(key, targets), ()):
                         stored[identity] = version
         return stored
 
@@ -105,6 +113,39 @@ def list_values(records: Sequence[Record], name: str) -> list[Any]:
     if isinstance(records, Columns) and name in records.table.column_names:
         return records.list_values(name)
     return ordering.get_column(records, name)
+
+
+def spell_names(batch: Batch, names: Sequence[str]) -> list[str]:
+    """Return the names as the batch spells them, because many sinks ignore their case."""
+    fields = list_batch_fields(batch)
+    spellings = {field.casefold(): field for field in fields}
+    return [name if name in fields else spellings.get(name.casefold(), name) for name in names]
+
+
+def _find_key_type(stored: Batch, name: str) -> Type | None:
+    """Return the type of a stored column, if a file can spell one of its values in several ways."""
+    field = describe_field(stored.schema, name)
+    found = infer_type(list_values(stored.records, name)) if field.inferred else field.type
+    return found if found.kind in _RESPELLED_KINDS else None
+
+
+def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -> dict[tuple[Any, ...], list[Identity]]:
+    """Map each key, as columns of these types store it, to its spellings in the records."""
+    groups: dict[tuple[Any, ...], list[Identity]] = {}
+    for key in keys:
+        if None not in key:
+            groups.setdefault(_convert_key(key, targets), []).append(_identify_key(key))
+    return groups
+
+
+def _convert_key(key: Sequence[Any], targets: Sequence[Type | None]) -> tuple[Any, ...]:
+    """Return the values of a key in these types. A value without a type, or one that does not fit, becomes text."""
+    values: list[Any] = [*_identify_key(key)]
+    for index, target in enumerate(targets):
+        if target is not None:
+            with contextlib.suppress(ValueError):
+                values[index] = convert_value(key[index], target)
+    return tuple(values)
 
 
 def _identify_key(key: Sequence[Any]) -> Identity:

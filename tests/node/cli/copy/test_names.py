@@ -4,6 +4,7 @@ import contextlib
 import sqlite3
 from pathlib import Path
 
+import duckdb
 import pytest
 
 from node.cli.app import run_command
@@ -89,3 +90,28 @@ def test_a_filter_that_does_not_suit_every_table_names_the_option_that_chooses_t
     assert "choose them with --table" in message
     assert "optional" not in message
     assert read_result(*arguments, "--table", "people").warnings == []
+
+
+def test_a_function_that_masks_holds_back_a_new_column() -> None:
+    Path("hide.py").write_text('def hide(row):\n    return row | {"email": "***"}\n')
+    step = '"python", function = "hide.py:hide", masks = true'
+    Path("task.toml").write_text(TASK.replace('"fields", mask = { email = "redact" }', step))
+    Path("people.csv").write_text("id,email\n1,private\n")
+    assert read_result("task.toml").warnings == []
+    Path("people.csv").write_text("id,email,backup\n1,private,private\n")
+    (warning,) = read_result("task.toml").warnings
+    assert "held back: backup" in warning
+    assert "private" not in Path("copy.jsonl").read_text()
+
+
+def test_a_late_file_finds_newer_rows_under_other_spellings_of_their_columns_and_keys() -> None:
+    with duckdb.connect("c.duckdb") as database:
+        database.execute('CREATE TABLE t ("DAY" TIMESTAMP PRIMARY KEY, "NOTE" TEXT, "VERSION" INTEGER)')
+    Path("in").mkdir()
+    arguments = ("in/*.csv", "c.duckdb", "--sink-table", "t", "--key", "day", "--incremental", "version")
+    Path("in/1.csv").write_text("day,note,version\n2024-01-01 10:00:00,new,30\n2024-01-02 10:00:00,old,10\n")
+    read_result(*arguments)
+    Path("in/2.csv").write_text("day,note,version\n2024-01-01 10:00:00,old,20\n2024-01-02 10:00:00,new,20\n")
+    read_result(*arguments)
+    with duckdb.connect("c.duckdb") as database:
+        assert database.execute("SELECT note, version FROM t ORDER BY day").fetchall() == [("new", 30), ("new", 20)]
