@@ -537,8 +537,9 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
         return
     for parent, key in list(_find_texts(table)):
         if is_credential(key) or re.search(r"(?<!host)[_-]key$|^(connection_string|passphrase)$", key.lower()):
-            name = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
-            name += "_2" * (name in draft.secrets)
+            stem = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
+            names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
+            name = next(name for name in names if name not in draft.secrets)
             value = parent[key]
             parent[key] = {"secret": name}
             if name in list_secrets(plugin.Options, table):

@@ -102,6 +102,15 @@ def test_a_saved_task_has_no_credentials(
     assert 'allow = ["127.0.0.1"]' in advice
 
 
+def test_credentials_with_similar_names_get_a_secret_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    source = "https://127.0.0.1/items?api_key=1&api-key=2&API_KEY=3"
+    assert run_command(["copy", source, "items.jsonl", "--save", "t.toml"]) == 0
+    parameters = tomllib.loads(Path("t.toml").read_text())["source"]["params"]
+    assert len({parameter["secret"] for parameter in parameters.values()}) == 3
+
+
 def test_the_table_of_a_file_may_name_a_schema(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
