@@ -12,6 +12,7 @@ Each node does the rest when it learns of the epoch, so a node that was away nee
 - The tenant's folder is moved out of reach. Its files are not deleted.
 """
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -91,8 +92,16 @@ class TenantDeletions:
 def _retire_folder(folder: Path, epoch: int) -> None:
     """Move a folder to `.deleted/NAME-EPOCH`, once for all nodes that share the root. Raises OSError."""
     target = folder.parent / DELETED_FOLDER / f"{folder.name}-{epoch}"
-    if target.exists():
+    marker = target.with_name(f".{target.name}")  # outlasts the target, which the user may delete
+    if marker.exists():
         return
+    if not target.exists():
+        _move_folder(folder, target)
+    with contextlib.suppress(OSError):  # the next start tries again
+        marker.touch()
+
+
+def _move_folder(folder: Path, target: Path) -> None:
     try:
         if not folder.is_symlink():
             folder.mkdir(parents=True, exist_ok=True)

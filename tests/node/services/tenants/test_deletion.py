@@ -5,6 +5,7 @@ Everything of the deleted tenant has the word `former` in its name or content.
 
 import inspect
 import re
+import shutil
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from collect_node import AsyncClient, ProblemError
 from node.execution.host.plugin_calls import ReadCache, WriteCache
 from node.service import Service
 from node.services.catalog import SERVICES
+from node.services.tenants.deletion import _retire_folder
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
@@ -185,3 +187,14 @@ async def test_a_node_that_was_away_brings_nothing_back(tmp_path: Path) -> None:
             async with AsyncClient([second.url], late) as client:
                 with pytest.raises(ProblemError, match=r"was revoked|was deleted"):
                     await client.get_tenant("acme")
+
+
+def test_a_later_tenant_keeps_its_folder_after_the_former_files_were_deleted(tmp_path: Path) -> None:
+    folder = tmp_path / "acme"
+    folder.mkdir()
+    _retire_folder(folder, 7)
+    shutil.rmtree(tmp_path / ".deleted/acme-7")
+    folder.mkdir()
+    (folder / "new.csv").touch()
+    _retire_folder(folder, 7)  # as each start of a node does
+    assert (folder / "new.csv").exists()
