@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node.schema.spec import PluginTable
+from node.spec.functions import get_function_name
 
 DROP = "drop"
 _WORD = re.compile(r'"[^"]+"|\w+')
@@ -77,7 +78,7 @@ def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[P
     `base`: the transforms before both edits.
     """
     masking = {step["function"] for step in loser if step["plugin"] == "python" and step.get("masks")}
-    steps = [step | {"masks": True} if _get_function(step) in masking else step for step in winner]
+    steps = [step | {"masks": True} if get_function_name(step) in masking else step for step in winner]
     for index, step in enumerate(loser):
         if not _is_carried_over(step, winner, base):
             continue
@@ -121,16 +122,12 @@ def _narrow_option(part: tuple[str, str], winner: PluginTable, loser: PluginTabl
     return winner | {part[1]: value} if value else winner
 
 
-def _get_function(step: PluginTable) -> str | None:
-    return step.get("function") if step["plugin"] == "python" else None
-
-
 def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[PluginTable]) -> bool:
     """A step that only the winner has edited is not, and no function is called twice."""
     if step["plugin"] == "fields" or (step["plugin"] == "schema" and step.get("new_fields") != "discard"):
         return False
-    function = _get_function(step)
-    if step in winner or (function and function in map(_get_function, winner)):
+    function = get_function_name(step)
+    if step in winner or (function and function in map(get_function_name, winner)):
         return False
     is_edited = step in base and any(other["plugin"] == step["plugin"] and other not in base for other in winner)
     return bool(step.get("masks")) or not is_edited

@@ -11,6 +11,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.changes import Alteration
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mirror_counts import name_table_stream
 from node.execution.pipeline.sinks import ShardSinks
 from node.spec import streams
 from node.spec.fields import list_needed_fields
@@ -32,16 +33,12 @@ class MirrorAlterations:
             return "other sites may share its copy"
         if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
             return "the sink cannot apply that in place"
-        rule = streams.merge_stream_rules(spec, self._name_stream(table))
+        rule = streams.merge_stream_rules(spec, name_table_stream(self._plugins, table))
         if plugins.binder.hides or spec.transform or rule.transform:
             return "the task has transforms"
         if rule.key or any(sink.get("key") for sink in spec.sink):
             return "the task has a key of its own"
         return ""
-
-    def _name_stream(self, table: str) -> str:
-        plugins = self._plugins
-        return streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source)) or table
 
     async def alter_copy(self, table: str, alteration: Alteration, *, is_only_table: bool) -> str:
         if not (is_only_table or all(map(streams.has_placeholder, self._plugins.spec.sink))):
@@ -51,12 +48,12 @@ class MirrorAlterations:
             if name.casefold() in named:
                 return f"the sink's options name the column {name}"
         if alteration.new_name:
-            alteration = replace(alteration, new_name=self._name_stream(alteration.new_name))
+            alteration = replace(alteration, new_name=name_table_stream(self._plugins, alteration.new_name))
         self._control.shielded = True  # as in a commit, the sink may be working in a thread
         try:
             for sink, position in zip(self._sinks.plugins, self._sinks.positions, strict=True):
                 await require_capability(sink, AltersMirrors).alter_mirror(
-                    position, self._name_stream(table), alteration
+                    position, name_table_stream(self._plugins, table), alteration
                 )
         except Permanent as error:
             return error.message

@@ -39,12 +39,13 @@ def _deletes_rows(plugins: JobPlugins) -> bool:
     return is_mirror and choose_on_delete(plugins.spec.sink[0].get("on_delete"), changes=True) == "delete"
 
 
-def _name_stream(plugins: JobPlugins, table: str) -> str:
+def name_table_stream(plugins: JobPlugins, table: str) -> str:
+    """Return the stream under which the sinks get the changes of a table."""
     return streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source)) or table
 
 
 def _locate_copy(plugins: JobPlugins, table: str, limit: int | None = None) -> CopyContext:
-    stream = _name_stream(plugins, table)
+    stream = name_table_stream(plugins, table)
     return CopyContext(task=plugins.job.key.task, stream=stream, mode="upsert", changes=True, count_limit=limit)
 
 
@@ -121,7 +122,7 @@ class MirrorCounts:
         self._kinds = {}
         self._is_locked = False
         for table, state in tables.items() if written else ():
-            if not (kinds := written.get(_name_stream(self._plugins, table))):
+            if not (kinds := written.get(name_table_stream(self._plugins, table))):
                 continue
             state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
             state.writes += kinds.total()
@@ -151,7 +152,10 @@ class MirrorCounts:
 
     def _keeps_rows(self, table: str) -> bool:
         spec = self._plugins.spec
-        options = [*spec.transform, *streams.merge_stream_rules(spec, _name_stream(self._plugins, table)).transform]
+        options = [
+            *spec.transform,
+            *streams.merge_stream_rules(spec, name_table_stream(self._plugins, table)).transform,
+        ]
         steps = [streams.bind_transform(self._plugins.registry, step) for step in options]
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
