@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Comparable, Record, Type, ordering
+from collect_node.plugin import Batch, Columns, Comparable, Record, Type, ordering, types
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
 from node.execution.host.plugins import JobPlugins
@@ -125,8 +125,8 @@ def spell_names(batch: Batch, names: Sequence[str]) -> list[str]:
 def _find_key_type(stored: Batch, name: str) -> Type | None:
     """Return the type of a stored column, if a file can spell one of its values in several ways."""
     field = describe_field(stored.schema, name)
-    found = infer_type(list_values(stored.records, name)) if field.inferred else field.type
-    return found if found.kind in _RESPELLED_KINDS else None
+    target = infer_type(list_values(stored.records, name)) if field.type == types.NULL else field.type
+    return target if target.kind in _RESPELLED_KINDS else None
 
 
 def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -> dict[tuple[Any, ...], list[Identity]]:

@@ -2,7 +2,9 @@
 
 import contextlib
 import sqlite3
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import duckdb
 import pytest
@@ -104,14 +106,17 @@ def test_a_function_that_masks_holds_back_a_new_column() -> None:
     assert "private" not in Path("copy.jsonl").read_text()
 
 
-def test_a_late_file_finds_newer_rows_under_other_spellings_of_their_columns_and_keys() -> None:
-    with duckdb.connect("c.duckdb") as database:
-        database.execute('CREATE TABLE t ("DAY" TIMESTAMP PRIMARY KEY, "NOTE" TEXT, "VERSION" INTEGER)')
+@pytest.mark.parametrize(("path", "connect"), [("c.duckdb", duckdb.connect), ("c.sqlite", sqlite3.connect)])
+def test_a_late_file_finds_newer_rows_under_other_spellings_of_their_columns_and_keys(
+    path: str, connect: Callable[[str], Any]
+) -> None:
+    with contextlib.closing(connect(path)) as database:
+        database.execute('CREATE TABLE t ("DAY" DATETIME PRIMARY KEY, "NOTE" TEXT, "VERSION" INTEGER)')
     Path("in").mkdir()
-    arguments = ("in/*.csv", "c.duckdb", "--sink-table", "t", "--key", "day", "--incremental", "version")
+    arguments = ("in/*.csv", path, "--sink-table", "t", "--key", "day", "--incremental", "version")
     Path("in/1.csv").write_text("day,note,version\n2024-01-01 10:00:00,new,30\n2024-01-02 10:00:00,old,10\n")
     read_result(*arguments)
     Path("in/2.csv").write_text("day,note,version\n2024-01-01 10:00:00,old,20\n2024-01-02 10:00:00,new,20\n")
     read_result(*arguments)
-    with duckdb.connect("c.duckdb") as database:
+    with contextlib.closing(connect(path)) as database:
         assert database.execute("SELECT note, version FROM t ORDER BY day").fetchall() == [("new", 30), ("new", 20)]
