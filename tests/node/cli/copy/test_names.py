@@ -113,7 +113,7 @@ def test_a_late_file_finds_newer_rows_under_other_spellings_of_their_columns_and
     with contextlib.closing(connect(path)) as database:
         database.execute('CREATE TABLE t ("DAY" DATETIME PRIMARY KEY, "NOTE" TEXT, "VERSION" INTEGER)')
     Path("in").mkdir()
-    arguments = ("in/*.csv", path, "--sink-table", "t", "--key", "day", "--incremental", "version")
+    arguments = f"in/*.csv {path} --sink-table t --key day --incremental version --set source.min_age=0".split()
     Path("in/1.csv").write_text("day,note,version\n2024-01-01 10:00:00,new,30\n2024-01-02 10:00:00,old,10\n")
     read_result(*arguments)
     Path("in/2.csv").write_text("day,note,version\n2024-01-01 10:00:00,old,20\n2024-01-02 10:00:00,new,20\n")
