@@ -76,11 +76,11 @@ def _get_charset(column: Column) -> str:
 
 async def _read_default(source: Mysql, table: str, column: str) -> str | None:
     """For a NOT NULL column of an empty table, the first statement gives NULL. Each server has its own way then."""
-    one = "(SELECT 1) AS _collect"
-    statements = [f"SELECT DEFAULT({column}) FROM {one} LEFT JOIN {table} ON true LIMIT 1"]
+    single_row = "(SELECT 1) AS _collect"
+    statements = [f"SELECT DEFAULT({column}) FROM {single_row} LEFT JOIN {table} ON true LIMIT 1"]
     if source.is_mariadb:
         empty = f"(SELECT {column} FROM {table} LIMIT 0) AS _collect_empty"
-        statements.append(f"SELECT DEFAULT({column}) FROM {one} LEFT JOIN {empty} ON true")
+        statements.append(f"SELECT DEFAULT({column}) FROM {single_row} LEFT JOIN {empty} ON true")
     else:
         statements.append(f"SELECT ANY_VALUE(DEFAULT({column})), count(*) FROM {table}")
     for statement in statements:
