@@ -10,7 +10,7 @@ import msgspec
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.sites import Site
-from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
+from collect_node.schema.tasks import TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 
 Screen = Literal["cluster", "nodes", "node", "task", "sites"]
@@ -144,7 +144,7 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """`trouble`: a word for a problem that the state does not show: late, failed, blocked or unusual.
+    """`trouble`: a word for a problem that the state does not show: stopped, unusual, or that of a site.
 
     `route`: `source` and `sink` in short, for a narrow screen.
     """
@@ -321,15 +321,20 @@ def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
 
 def _list_searchable_texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
-    states = f"{task.state} failed" if _is_task_failing(task) else task.state
+    states = f"{task.state} {task.status} {_get_listed_state(task)}"
     return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
+
+
+def _get_listed_state(task: Task) -> str:
+    """Return the state under which the nodes list the task."""
+    return "failed" if task.status == "failing" else task.state
 
 
 def _make_sort_key(task: Task, sort: str) -> Any:
     """Return the sort key. Equal tasks stay in the order of the nodes, so rows keep their places when more arrive."""
     run = task.run
     return {
-        "state": [("failed" if _is_task_failing(task) else task.state) not in states for states in STATE_ORDER],
+        "state": [_get_listed_state(task) not in states for states in STATE_ORDER],
         "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
@@ -343,7 +348,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     return TaskRow(
         id=task.id,
         name=task.name or task.id,
-        state=task.state,
+        state=task.status or task.state,
         mode=task.mode,
         priority=str(task.priority),
         progress=run.progress if run else None,
@@ -378,7 +383,7 @@ def build_stream_rows(snapshot: Snapshot) -> list[StreamRow]:
     rows = [
         StreamRow(
             name=stream.name or "(all)",
-            state=stream.state,
+            state=stream.status or stream.state,
             mode=stream.mode or "-",
             key=", ".join(stream.key) or "-",
             cursor=f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-",
@@ -418,18 +423,9 @@ def format_change_lag(task: Task) -> str:
 def _classify_task_trouble(task: Task) -> str:
     if task.sites is not None:
         return next((status for status in task.sites.statuses if status in PROBLEM_RULES), "")
-    if _is_task_failing(task):
-        return "failed"
-    if (task.reason or "").startswith(NO_NODE):
-        return "blocked"
-    if task.state != "scheduled" or task.run is None:
-        return "late" if task.late_s else ""
-    return "unusual" if task.run.anomalies else ""
-
-
-def _is_task_failing(task: Task) -> bool:
-    """Check whether the task runs by a schedule or after other tasks, and its last run failed."""
-    return (task.next_run_at is not None or task.state == "scheduled") and task.last_run == "failed"
+    if task.changes and any(table.state == "stopped" for table in task.changes.tables):
+        return "stopped"
+    return "unusual" if task.state == "scheduled" and task.run and task.run.anomalies else ""
 
 
 def _format_task_remark(task: Task) -> str:

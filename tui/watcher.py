@@ -5,6 +5,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from datetime import datetime
 from time import monotonic
 from typing import Any
 
@@ -21,6 +22,8 @@ from tui.view import HISTORY_LENGTH, STATE_ORDER, ControlCommand, Snapshot, Text
 PAGE_SIZE = 1000
 """Tasks in one answer, at most."""
 MAX_EVENTS = 500
+EARLIER_TASKS = 20
+"""The events begin with the recent runs of this many tasks."""
 RECONNECT_DELAY = 2.0
 """Seconds before reconnecting to the event stream after it ends or fails."""
 
@@ -160,14 +163,28 @@ class MeshWatcher:
         return f"{task.name or task.id}: {action}"
 
     async def follow_events(self) -> None:
-        """Collect events forever, from whichever node answers."""
+        """Collect events forever, from whichever node answers. The runs that have ended last come first."""
         while True:
             with suppress(Unreachable, ProblemError):
+                if not self.events:
+                    page = await self.client.list_tasks(sort="-updated", limit=EARLIER_TASKS)
+                    self.events.extend(format_earlier_runs(page.items))
                 async for event in self.client.stream_events():
                     subject = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
                     parts = (time.strftime("%X"), event.kind, subject, *map(event.data.get, ("state", "error")))
                     self.events.append("  ".join(map(str, filter(None, parts))))
             await asyncio.sleep(RECONNECT_DELAY)
+
+
+def format_earlier_runs(tasks: Sequence[Task]) -> list[str]:
+    """Format the recent runs of the tasks as events, oldest first. Runs before today have their date."""
+    today = datetime.now().astimezone().date()
+    runs = sorted((run.finished_at, task.name or task.id, run.state) for task in tasks for run in task.recent_runs)
+    lines = []
+    for finished_at, name, state in runs:
+        local = datetime.fromisoformat(finished_at).astimezone()
+        lines.append(f"{local:{'%X' if local.date() == today else '%Y-%m-%d %X'}}  task  {name}  {state}")
+    return lines
 
 
 class Mesh(msgspec.Struct, frozen=True):

@@ -190,6 +190,7 @@ class Client:
     reset_state = _wrap_call(AsyncClient.reset_state)
     mark_run_normal = _wrap_call(AsyncClient.mark_run_normal)
     get_streams = _wrap_call(AsyncClient.get_streams)
+    list_streams = _wrap_call(AsyncClient.list_streams)
     plan_edit = _wrap_call(AsyncClient.plan_edit)
     backfill_task = _wrap_call(AsyncClient.backfill_task)
     group_dead_letters = _wrap_call(AsyncClient.group_dead_letters)

@@ -65,6 +65,7 @@ from collect_node.schema.tasks import (
     Run,
     Shard,
     StreamDetail,
+    StreamPage,
     SubmitPlan,
     Task,
     TaskExplanation,
@@ -560,6 +561,25 @@ class AsyncClient(Connection):
     async def group_dead_letters(self, ref: str, *, tenant: str | None = None) -> list[DeadLetterGroup]:
         """Group the dead letters of a task by stream, column and cause, the largest group first."""
         return await self._get(list[DeadLetterGroup], "tasks", ref, "dead-letters", "causes", tenant=tenant)
+
+    async def list_streams(
+        self,
+        *,
+        search: str | None = None,
+        tenant: str | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> StreamPage:
+        """Return one page of the streams of all tasks, those with problems first.
+
+        Args:
+            search: Words that must all occur in the name of the stream, of its task, its source or its sinks.
+            tenant: Only streams of this tenant.
+            limit: The size of the page, at most 1000.
+            cursor: The field `next` of the previous page.
+
+        """
+        return await self._get(StreamPage, "streams", search=search, tenant=tenant, limit=limit, cursor=cursor)
 
     async def summarize_failures(self) -> FailureSummary:
         """Group the 1000 most recently failed tasks by the cause of their failure."""

@@ -358,6 +358,17 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         return f"{self.reason} (a new load is running)" if self.code and self.load else self.reason
 
 
+def format_stop_alert(table: str, reason: str) -> str:
+    """Word the alert about a stopped table. The node keeps such an alert for as long as the table is stopped."""
+    return f"table {table} is no longer followed: {reason}"
+
+
+def parse_stop_alert(text: str) -> str | None:
+    """Return the table that a text of `format_stop_alert` names; None for any other text."""
+    head, separator, _ = text.partition(" is no longer followed: ")
+    return head.removeprefix("table ") if separator and head.startswith("table ") else None
+
+
 class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The position of a source that `captures_changes`. The node reads it to show the tables and the lag.
 

@@ -66,6 +66,7 @@ class Run(msgspec.Struct, kw_only=True):
 
     - `shards`: the number of its shards in each state.
     - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), records per second, and estimated seconds left.
+      A run that has failed or never ends has no progress.
     - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
     - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
@@ -214,6 +215,9 @@ class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
     - `state`, `reason`: its state, and an explanation of it. `TERMINAL` has the states in which a task has ended.
+    - `status`: how it is doing. This is the state, unless one of these says more: "healthy" (it waits for its next run,
+      and the last one has copied everything), "streaming", "partial", "late", "retrying", "failing" or "blocked".
+    - `copied_at`: the start of the last run in which no stream has failed. A replay of dead letters does not count.
     - `revision`: grows when the task is changed. Send it as If-Match to detect a concurrent change.
     - `steward`: the id of the node that schedules it.
     - `lag_s`: the age of a scheduled task's data, in seconds since its last good run began.
@@ -265,6 +269,8 @@ class Task(msgspec.Struct, kw_only=True):
     sites: SiteSummary | None = None
     lost_edits: list[LostEdit] = []
     superseded_by: str | None = None
+    status: str = ""
+    copied_at: str | None = None
 
 
 def explain_reload(ref: str) -> str:
@@ -437,6 +443,8 @@ class StreamDetail(StreamStatus, kw_only=True):
 
     With change data capture, `mode` is "changes", and `state` can be "streaming", "loading", "stopped" or "dropped".
 
+    - `status`: how it is doing now. This is the state, unless it is "retrying", it is "partial" because dead letters
+      wait, or its task is "paused", "blocked", "late" or "cancelled".
     - `rows`, `rows_since`: the records written since the stream was last loaded in full, and the start of the first
       run that is counted. A row that was updated counts again.
     - `copied_at`: the copy has the source's data as of this time.
@@ -446,12 +454,51 @@ class StreamDetail(StreamStatus, kw_only=True):
       data capture, a change whose text names no table is listed for all tables.
     """
 
+    status: str = ""
     rows: int | None = None
     rows_since: str | None = None
     copied_at: str | None = None
     lag_s: float | None = None
     columns: dict[str, str | None] = {}
     schema_changes: list[LogEntry] = []
+
+
+StreamTone = Literal["failed", "warning", "paused", "running", "idle", "good"]
+"""How much attention a stream needs, the most first."""
+
+
+class StreamSummary(msgspec.Struct, kw_only=True):
+    """One stream in the list of the streams of all tasks. A task with `sites`, or without a run, has one entry.
+
+    - `name`: "" if the task has only one stream.
+    - `task`, `task_name`: the id and the name of its task.
+    - `status`, `copied_at`, `lag_s`, `error`, `dead_letters`: as in `StreamDetail`. With `sites`, they are those of
+      the worst site.
+    """
+
+    name: str
+    task: str
+    task_name: str | None
+    tenant: str
+    source: TaskEndpoint
+    sinks: list[TaskEndpoint]
+    status: str
+    tone: StreamTone
+    copied_at: str | None = None
+    lag_s: float | None = None
+    error: str | None = None
+    dead_letters: int = 0
+
+
+class StreamPage(ResultPage, kw_only=True):
+    """A page of the streams of all tasks.
+
+    - `tones`: the number of streams with each tone, among all that match the search.
+    - `unsorted`: streams are absent, because a node has more than 2000 tasks. Filter them by `task`.
+    """
+
+    items: list[StreamSummary]
+    tones: dict[StreamTone, int] = {}
 
 
 class EditPlan(msgspec.Struct, kw_only=True):

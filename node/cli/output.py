@@ -22,6 +22,10 @@ OutputFormat = Literal["table", "json", "jsonl", "csv"]
 COLOURS = {
     "running": 36,
     "succeeded": 32,
+    "healthy": 32,
+    "streaming": 32,
+    "retrying": 33,
+    "late": 33,
     "alive": 32,
     "online": 32,
     **dict.fromkeys(PROBLEM_RULES, 33),

@@ -13,6 +13,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `name_conflicts`: leaves one task running if several regions have accepted the same name
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors
 - `stream_view`: the streams of a task, each with its settings and its last run
+- `status_view`: one word for how a task or a stream is doing
 - `plan_view`: a stream as it is planned, before its run begins
 - `shard_view`: the shards of one run, as sums and page by page
 - `change_view`: the tables and the lag of a task that captures changes

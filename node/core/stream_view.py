@@ -4,8 +4,10 @@ import functools
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from collect_node.plugin import ordering
-from collect_node.schema.tasks import Run, StreamStatus, Task
+from collect_node.schema.tasks import RecordCounts, Run, StreamStatus, Task
 from node.core.plan_view import describe_stream_plan
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.shard_view import ShardReader, ShardStatus
@@ -26,11 +28,18 @@ def describe_with_streams(reader: TaskReader, run: Run | None = None) -> Task:
 
 
 def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStatus]:
-    """Describe the streams of the last of these runs with a plan. Empty if the source has no streams or keys."""
+    """Describe the streams of the last of these runs with a plan. Empty if the source has no streams or keys.
+
+    If a later run has failed before it had a plan, for example because the source is down, all streams have failed.
+    """
     runs = reader.facts.runs
     live = reader.live_run
+    failure = None
     for name in sorted((runs.keys() & run_ids) - reader.live_task.replay_runs, reverse=True):
         if (plan := merge.pick_plan(runs[name])) is None:
+            fact = merge.pick_run_fact(runs[name].facts)
+            if failure is None and fact is not None and fact.state == "failed":
+                failure = fact.error
             continue
         if not plan.streams:
             break
@@ -43,8 +52,14 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
         if not rows[0].name:
             rows[0].cursor = reader.compute_coverage().cursor
             rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"
-        return rows
+        return rows if failure is None else [_mark_stream_failed(row, failure) for row in rows]
     return []
+
+
+def _mark_stream_failed(row: StreamStatus, error: str) -> StreamStatus:
+    if row.state in ("skipped", "missing"):
+        return row
+    return replace(row, state="failed", error=error, records=RecordCounts(), bytes=0)
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:

@@ -42,6 +42,7 @@ from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
+from node.core.status_view import choose_task_status
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
 from node.spec.streams import list_all_transforms
@@ -50,7 +51,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, STAGES, BoundNames, ShardProgress, Totals
+from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, Totals
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned
@@ -153,10 +154,9 @@ class TaskReader:
         run = self.live_run
         if run is None:
             return None
-        for shard in (*run.shards.list_begun_shards(), run.step):
-            if shard.error and shard.state in OPEN_STATES and not shard.has_recovered:
-                where = "" if run.loaded else f"shard {shard.key}: "
-                return f"{where}{shard.error} (attempt {shard.attempt})"
+        if (shard := run.find_retried_shard()) is not None:
+            where = "" if run.loaded else f"shard {shard.key}: "
+            return f"{where}{shard.error} (attempt {shard.attempt})"
         if run.loaded is not None:
             total = len(run.effective.spec.steps)
             return f"published; at step {min(total, (run.step.position or 0) + 1)} of {total}"
@@ -269,7 +269,9 @@ class TaskReader:
             error = ""
             finished_at = None
             rate = None
-        progress = 1.0 if state in ("succeeded", "partial") else shards.compute_progress()
+        progress = 1.0 if state in GOOD_STATES else shards.compute_progress()
+        if state == "failed" or (state == "running" and self.effective.spec.source.get("idle_timeout") == "never"):
+            progress = None
         return Run(
             id=name,
             state=state,
@@ -375,7 +377,7 @@ class TaskReader:
         if run and self.live_run and forecast and forecast.ends_in:
             run.eta_s = forecast.ends_in.expected
         updated = max(self.group.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
-        return Task(
+        task = Task(
             id=str(self.id),
             name=self.group.name,
             tenant=self.group.tenant,
@@ -404,7 +406,23 @@ class TaskReader:
             warnings=self._list_conflict_warnings(run),
             lost_edits=self._list_lost_edits() if self.effective.lost else [],
             superseded_by=self.desired.superseded_by or None,
+            copied_at=self._find_copy_time(run),
         )
+        task.status = choose_task_status(task, self.live_task)
+        return task
+
+    def _find_copy_time(self, run: Run | None) -> str | None:
+        """Return the start of the last run over the source in which no stream has failed."""
+        if not self.facts.runs:  # a small task has only an outcome
+            return run.started_at if run and run.state in GOOD_STATES else None
+        loads = (load for load in self.live_task.iter_recent_loads() if _has_copied_all_streams(load))
+        load = next(loads, self.live_task.past.last_good)
+        return format_timestamp(self.find_read_time(load)) if load else None
+
+    def find_read_time(self, load: RunFact) -> int:
+        """Return when a run began to read, in Unix milliseconds. A retry keeps what the first attempt has read."""
+        first = merge.pick_run_fact(self.facts.runs.get(load.origin, NO_RUN).facts) if load.origin else None
+        return (first or load).started_ms
 
     def _list_lost_edits(self) -> list[LostEdit]:
         return [
@@ -538,6 +556,11 @@ class TaskReader:
             )
             for run, letter in merge.list_dead_letters(self.facts)
         ]  # fmt: skip
+
+
+def _has_copied_all_streams(load: RunFact) -> bool:
+    """A failed run is published if only its steps have failed."""
+    return load.published if load.state == "failed" else load.state in GOOD_STATES and not load.error
 
 
 def _get_run_updated_ms(run: Run | None) -> int:

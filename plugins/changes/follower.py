@@ -51,6 +51,7 @@ from collect_node.plugin.changes import (
     ChangeStep,
     Renames,
     TableState,
+    format_stop_alert,
     is_markable,
 )
 from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
@@ -632,8 +633,7 @@ class LogFollower:
             state.waits = False
             self._urgent = True
             if not (is_repeated or code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
-                text = f"table {name} is no longer followed: {reason}"
-                await self._source.context.alert(text, critical=status == "stopped")
+                await self._source.context.alert(format_stop_alert(name, reason), critical=status == "stopped")
 
     async def _count_new_copies(self, *, is_loaded: bool = False) -> None:
         if self._task.counter is not None:

@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.changes import format_stop_alert
 from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
 from plugins.sql.database import PLACEHOLDER, Database
@@ -115,7 +116,7 @@ class ReplicationSlot:
                     remedy = f"run `ALTER PUBLICATION {self.publication} {action}`"
                     alerts.append(f"table {table.name} must leave the publication; {remedy}. The task cannot: {error}")
                 else:
-                    alerts.append(f"table {table.name} is no longer followed: {table.find_problem()}")
+                    alerts.append(format_stop_alert(table.name, table.find_problem()))
         return alerts
 
     def explain_unpublished(self, db: Database, table: CatalogTable) -> str:

@@ -25,7 +25,7 @@ def lists_are_apart(world: "World") -> None:
             continue
         search = ListTasks(slots=[slot], tenant=SECOND_TENANT, limit=0)
         listed = {
-            task.id for task in SlotSearch(node.core, node.compactor)._iter_matching(search, (-1, "", -1)) if task
+            str(task.id) for task in SlotSearch(node.core, node.compactor)._iter_matching(search, (-1, "", -1)) if task
         }
         assert listed <= owned.keys(), f"I22: the list of {SECOND_TENANT} at {node.name} has {listed - owned.keys()}"
         for task in owned.values():

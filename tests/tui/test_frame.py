@@ -112,7 +112,7 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
         "shop",
         "scheduled",
         run=Run(id="r", state="failed", records=RecordCounts(), shards={}, error="no such file"),
-        last_run="failed",
+        status="failing",
         next_run_at="2030-01-01T00:00:00Z",
     )
     lines = render_lines(
@@ -120,7 +120,7 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
     )
     words = " ".join(" ".join(lines).split())
     assert "-end running ━━────── 25% 4,000 1,234/s 0:01:15" in words
-    assert "shop scheduled failed" in words
+    assert "shop failing" in words
     assert "no such file" in lines[22]
 
 

@@ -379,6 +379,7 @@ def format_task(task: Task, names: NodeNames) -> str:
         "name": task.name,
         "tenant": task.tenant,
         "state": task.state,
+        "status": None if task.status == task.state else task.status or None,
         "reason": task.reason,
         "last run": task.last_run if run and not run.finished_at else None,
         "dead letters": task.dead_letters or None,

@@ -7,7 +7,7 @@ from typing import Any
 from collect_node.plugin import Since
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, JobReport, explain_missing_cursor, explain_unusable_run
-from node.core.scheduling.shards import LEASED_STATES, LiveShard, ShardSet
+from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.timing import ThroughputMeter
 from node.spec.effective import EffectiveSpec
@@ -240,6 +240,13 @@ class LiveRun:
 
     def list_leased_shards(self) -> list[LiveShard]:
         return self.shards.list_shards_in_states(*LEASED_STATES) + [self.step] * (self.step.state in LEASED_STATES)
+
+    def find_retried_shard(self) -> LiveShard | None:
+        """Return a shard or the step if its last attempt has failed, and no later one has made progress."""
+        shards = (*self.shards.list_begun_shards(), self.step)
+        return next(
+            (shard for shard in shards if shard.error and shard.state in OPEN_STATES and not shard.has_recovered), None
+        )
 
     def make_job_key(self, task: str, shard: LiveShard) -> JobKey:
         if shard is self.step:

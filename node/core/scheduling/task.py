@@ -30,7 +30,7 @@ from plugins.site_buffer import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
-from state.facts import FIRST_RUN
+from state.facts import FIRST_RUN, RunFact
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
 
@@ -191,6 +191,23 @@ class LiveTask:
     def replay_runs(self) -> set[str]:
         """The runs that replay dead letters."""
         return {request.run for request in self.desired.requests if request.kind == "letters"}
+
+    def find_last_load(self) -> RunFact | None:
+        """Return the last run over the source. A replay of dead letters does not make up for what it has missed."""
+        return next(self.iter_recent_loads(), None)
+
+    def iter_recent_loads(self) -> Iterator[RunFact]:
+        """Yield the recent runs over the source that have ended, newest first."""
+        if self.facts.runs:
+            replays = self.replay_runs
+            yield from (run.fact for name, run in reversed(self.past.recent.items()) if name not in replays)
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a run without an end is reading. It can never succeed, so this must end an earlier failure."""
+        if self.run is None or self.effective.spec.source.get("idle_timeout") != "never":
+            return False
+        return any(shard.reached is not None for shard in self.run.shards.list_begun_shards())
 
     def pick_cursor(self, cursors: Iterable[object]) -> object:
         """Return the highest of these cursors; without a field, the last one."""

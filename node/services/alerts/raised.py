@@ -1,10 +1,16 @@
 """Keeps the alerts that plugins raise. Each goes to the steward of its task, so that the task counts once."""
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import NamedTuple
 
+from collect_node.plugin.changes import ChangePosition, parse_stop_alert
 from collect_node.schema.alerts import AlertExample
 from node.calls import NoteAssignedAlert, handles
-from node.clock import read_boottime
+from node.clock import read_boottime, read_wall_ms
+from node.core.change_view import CHECKPOINT_SECONDS, find_change_position, is_cancelled
+from node.core.scheduling.task import LiveTask
 from node.error_summary import normalize_error
 from node.execution.host.plugin_calls import RaiseAlert
 from node.problems import Refused
@@ -13,7 +19,7 @@ from node.service import ServiceHost
 from node.services.alerts.settings import WAIT
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from node.spec.tenant_grants import UPSTREAM
-from sharding.ids import parse_task_id
+from sharding.ids import TaskId, parse_task_id
 
 ALERT_TTL = 3600.0
 """Seconds for which an alert fires after the last call."""
@@ -25,11 +31,23 @@ class KeepAlert(RaiseAlert, name="alert-keep"):
     """The node of a plugin -> the steward of its task: keep the alert that the plugin has raised."""
 
 
+class RaisedAlert(NamedTuple):
+    """`table`: the table that has stopped, if the alert says so."""
+
+    symptom: Symptom
+    table: str | None
+    boottime: float
+    wall_ms: int
+
+
 class PluginAlerts:
-    def __init__(self, host: ServiceHost) -> None:
+    """`find_task` opens a task if this node is its steward."""
+
+    def __init__(self, host: ServiceHost, find_task: Callable[[TaskId], LiveTask | None]) -> None:
         self._host = host
-        self._by_tenant: dict[str, dict[tuple[str, str], tuple[float, Symptom]]] = {}
-        """Tenant -> (task, cause) -> when it was raised, and the symptom."""
+        self._find_task = find_task
+        self._by_tenant: dict[str, dict[tuple[str, str], RaisedAlert]] = {}
+        """Tenant -> (task, cause) -> the alert."""
 
     @handles
     async def _forward_alert(self, call: RaiseAlert) -> None:
@@ -52,8 +70,10 @@ class PluginAlerts:
         cause = normalize_error(call.text)
         example = AlertExample(call.name or task, call.text, task)
         symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
-        entries.pop((task, cause), None)
-        entries[task, cause] = read_boottime(), symptom
+        table = parse_stop_alert(call.text)
+        key = (task, cause if table is None else f"table {table}")  # the cause omits the digits in a name
+        entries.pop(key, None)
+        entries[key] = RaisedAlert(symptom, table, read_boottime(), read_wall_ms())
         if len(entries) > MAX_SYMPTOMS:
             del entries[next(iter(entries))]
 
@@ -62,5 +82,35 @@ class PluginAlerts:
 
     def list_symptoms(self) -> Iterator[Symptom]:
         oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
+        read_checkpoint = cache(self._read_checkpoint)
         for entries in self._by_tenant.values():
-            yield from (symptom for raised_at, symptom in entries.values() if raised_at > oldest)
+            symptoms = {}
+            for key, alert in list(entries.items()):
+                is_stopped = None if alert.table is None else is_table_stopped(alert, read_checkpoint(key[0]))
+                if is_stopped or (is_stopped is None and alert.boottime > oldest):
+                    symptoms[key[0], alert.symptom.cause] = alert.symptom
+                elif is_stopped is False:
+                    del entries[key]
+            yield from symptoms.values()
+
+    def _read_checkpoint(self, task_id: str) -> ChangePosition | None:
+        """Return the last checkpoint of a task. A task that was deleted or cancelled has one without tables."""
+        parsed = parse_task_id(task_id)
+        if parsed is None or (task := self._find_task(parsed)) is None:
+            return None
+        if task.desired.deleted or is_cancelled(task):
+            return ChangePosition(log=None, at=math.inf)
+        return find_change_position(task)
+
+
+def is_table_stopped(alert: RaisedAlert, checkpoint: ChangePosition | None) -> bool | None:
+    """Check whether the table of an alert is still stopped. None if the checkpoint cannot tell.
+
+    A checkpoint from shortly after the alert may not know of the stop yet.
+    """
+    if checkpoint is None or alert.table is None or "***" in alert.table:  # a secret was masked in the name
+        return None
+    state = checkpoint.tables.get(alert.table)
+    if state is not None and state.shown_status:
+        return True if state.shown_status == "stopped" else None
+    return False if checkpoint.at > alert.wall_ms / 1000 + CHECKPOINT_SECONDS else None

@@ -48,7 +48,7 @@ class SymptomScanner:
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._core = host.core
-        self.raised = PluginAlerts(host)
+        self.raised = PluginAlerts(host, self._find_task)
         self.stalls = StallDetector(host)
         self.changes = ChangeWatcher(host)
         self.backlogs = BacklogWatcher(host, self.changes.open_task)

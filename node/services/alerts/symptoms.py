@@ -18,7 +18,6 @@ from node.services.alerts.settings import AlertRule
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, is_companion_name, read_comparison
 from node.spec.units import format_duration
 from state import merge
-from state.facts import RunFact
 
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
@@ -49,29 +48,15 @@ def hash_to_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def _find_last_load(task: LiveTask) -> RunFact | None:
-    """Return the last run over the source. A later replay of dead letters does not make up for what it has missed."""
-    replays = task.replay_runs
-    return next((run.fact for name, run in reversed(task.past.recent.items()) if name not in replays), None)
-
-
 def _find_load_failure(task: LiveTask) -> str:
     """Return the error of the last run over the source, if it or some of its streams have failed."""
-    last = _find_last_load(task)
+    last = task.find_last_load()
     return last.error if last is not None and last.state in ("failed", "partial") else ""
-
-
-def _is_streaming(task: LiveTask) -> bool:
-    """Check whether a run without an end is reading. It can never succeed, so that must end an earlier failure."""
-    source = task.effective.spec.source
-    if task.run is None or source.get("idle_timeout") != "never":
-        return False
-    return any(shard.reached is not None for shard in task.run.shards.list_begun_shards())
 
 
 def _list_run_warnings(task: LiveTask) -> list[str]:
     """List the warnings of the last run, and the values that it has not stored exactly."""
-    if (last := _find_last_load(task)) is None:
+    if (last := task.find_last_load()) is None:
         return []
     totals = last.totals
     changed = (
@@ -105,7 +90,7 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     runs = list(task.past.recent.values())
     has_failed = bool(runs) and runs[-1].fact.state == "failed"
     error = runs[-1].fact.error if has_failed else _find_load_failure(task)
-    if (has_failed or error) and not _is_streaming(task):
+    if (has_failed or error) and not task.is_streaming:
         yield build_symptom("failed", normalize_error(error), error, severity="critical")
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}

@@ -181,7 +181,7 @@ class TaskLists:
         if cursor and after is None:
             raise _build_cursor_error()
         call = ListTasks(slots=[], limit=limit, after=after, **selection._asdict())
-        answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
+        answers, missing = await self.search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         items = tasks[:limit]
@@ -191,21 +191,20 @@ class TaskLists:
         self, selection: TaskSelector, sort: str, *, limit: int, cursor: str = "0"
     ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
-        if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
-            raise _build_cursor_error()
-        end = int(cursor) + limit
+        start = parse_offset(cursor)
+        end = start + limit
         call = ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
-        answers, missing = await self._search_mesh(call)
+        answers, missing = await self.search_mesh(call)
         tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
         return TaskPage(
-            items=tasks[int(cursor) : end],
+            items=tasks[start:end],
             next=str(end) if len(tasks) > end else None,
             partial=bool(missing),
             missing=missing,
             unsorted=any(answer.more for answer in answers),
         )
 
-    async def _search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
+    async def search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
         """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
         self._replicas.require_node_caught_up()
         by_node, missing = self._replicas.routes.group_slots_by_node()
@@ -220,6 +219,13 @@ class TaskLists:
 
         answers = await asyncio.gather(*(search_node(node, slots) for node, slots in sorted(by_node.items())))
         return answers, [format_slot(slot, self._core.config.region) for slot in sorted(missing)]
+
+
+def parse_offset(cursor: str) -> int:
+    """Parse a cursor that is the number of items before a page. Raises Refused."""
+    if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
+        raise _build_cursor_error()
+    return int(cursor)
 
 
 def _build_cursor_error() -> Refused:
@@ -265,9 +271,14 @@ class SlotSearch:
         tasks, more = await _take_tasks(self._iter_matching(call, (-1, "", -1)), MAX_SORTED_TASKS, MAX_EXAMINED_TASKS)
         return SortedTasks(sort_tasks(tasks, call.sort)[: call.limit + 1], more)
 
+    def iter_named_first(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
+        """Yield as `_iter_matching` does, but the tasks with a name first: a bulk submit must not crowd them out."""
+        yield from self._iter_matching(search, (-1, "", -1), bool)
+        yield from self._iter_matching(search, (-1, "", -1), lambda name: not name)
+
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
-    ) -> Iterable[Task | None]:
+    ) -> Iterable[TaskReader | None]:
         """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
         states = frozenset(search.state)
         tenant = search.tenant
@@ -310,7 +321,7 @@ class SlotSearch:
 
     def _iter_batch_tasks(
         self, ledger: Ledger, batch: str, search: TaskSearch[Any], after: tuple[int, str, int]
-    ) -> Iterable[Task | None]:
+    ) -> Iterable[TaskReader | None]:
         slot = ledger.slot
         entry = ledger.batches[batch]
         states = frozenset(search.state)
@@ -330,7 +341,7 @@ class SlotSearch:
             reader = TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
-            yield _describe_listed_task(reader) if wanted else None
+            yield reader if wanted else None
 
     def _select_candidate_tasks(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
         """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
@@ -379,14 +390,16 @@ class SlotSearch:
         return matches[:3]
 
 
-async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_examined: float) -> tuple[list[Task], bool]:
+async def _take_tasks(
+    examined: Iterable[TaskReader | None], max_tasks: int, max_examined: float
+) -> tuple[list[Task], bool]:
     """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
     tasks = []
-    for count, task in enumerate(examined, 1):
+    for count, reader in enumerate(examined, 1):
         if count % ITEMS_PER_YIELD == 0:
             await asyncio.sleep(0)  # yield to other work
-        if task is not None:
-            tasks.append(task)
+        if reader is not None:
+            tasks.append(_describe_listed_task(reader))
         if len(tasks) == max_tasks or count == max_examined:
             return tasks, True
     return tasks, False

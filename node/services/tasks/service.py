@@ -27,7 +27,7 @@ from node.services.tasks.replicas import Replicas
 from node.services.tasks.report import RunReports
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
-from node.services.tasks.streams import TaskStreams
+from node.services.tasks.streams import StreamLists, TaskStreams
 from node.services.tasks.submit import TaskCreator, TaskSubmits
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
@@ -73,6 +73,7 @@ class TaskService(Service):
         releases = SourceReleases(host)
         inspections = CopyInspections(host)
         losses = LossQueries(replicas, inspections)
+        search = SlotSearch(host.core, host.driver.compactor)
         self.parts = (
             self.submits,
             self.submits.upstream,
@@ -93,7 +94,8 @@ class TaskService(Service):
             HistoryTransfer(host, replicas, self.submits),
             TaskCreator(store, host.registry),
             TaskChanger(store, host.registry, host.health.list_connections),
-            SlotSearch(host.core, host.driver.compactor),
+            search,
+            StreamLists(host, self.lists, search),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             LetterWrites(host, store),
             LatencyProbe(host.rules),

@@ -1,32 +1,99 @@
-"""Describes each stream of a task over all runs that are kept: its freshness, its rows and its schema."""
+"""Describes the streams of one task with their freshness, rows and schema, and lists the streams of all tasks."""
 
+import asyncio
 import contextlib
+import heapq
 import re
-from collections import defaultdict
-from collections.abc import Collection, Iterator
-from typing import Any, NamedTuple
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
+from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
 
 from collect_node.plugin import Schema
 from collect_node.plugin.changes import ChangePosition
-from collect_node.schema.tasks import LogEntry, Run, StreamDetail, StreamStatus, Task
+from collect_node.schema.tasks import (
+    LogEntry,
+    Run,
+    StreamDetail,
+    StreamPage,
+    StreamStatus,
+    StreamSummary,
+    StreamTone,
+    Task,
+    TaskEndpoint,
+)
+from collect_node.site_status import CRITICAL, PROBLEM_RULES
+from node.api.request import PageSize, TenantFilter
 from node.api.route import get
-from node.calls import handles
+from node.calls import TaskSearch, handles
 from node.core.change_view import find_change_position
+from node.core.status_view import choose_stream_status
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
 from node.execution.host.change_rules import choose_change_modes
+from node.service import ServiceHost
+from node.services.tasks.listing import (
+    MAX_NAME_PATTERN,
+    MAX_SORTED_TASKS,
+    PageCursor,
+    SlotSearch,
+    TaskLists,
+    parse_offset,
+)
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
+from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
+from node.spec.endpoints import describe_endpoint
+from node.spec.streams import add_subfolder, fill_stream_name
 from plugins.registry import Registry
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
 
+YIELD_AFTER = 0.005
+"""Seconds after which a search yields to other work."""
+TONES: dict[str, StreamTone] = {
+    **dict.fromkeys((*PROBLEM_RULES, "partial", "late", "retrying", "dropped", "no site"), "warning"),
+    **dict.fromkeys((*CRITICAL, "failed", "failing", "stopped", "missing", "blocked"), "failed"),
+    **dict.fromkeys(("running", "loading"), "running"),
+    **dict.fromkeys(("succeeded", "healthy", "streaming", "online"), "good"),
+    "paused": "paused",
+}
+"""The status of a stream or a site -> its tone. All others are "idle"."""
+_TONE_RANKS = {tone: rank for rank, tone in enumerate(get_args(StreamTone))}
+SORT_KEYS: dict[str, Callable[[StreamSummary], Any]] = {
+    "status": lambda stream: (_TONE_RANKS[stream.tone], *_order_by_name(stream)),
+    "name": lambda stream: (0, *_order_by_name(stream)),
+    "age": lambda stream: (stream.copied_at or "", *_order_by_name(stream)),
+}
+
+_NAME_MARK = "STREAM-NAME"
+"""Stands for the name in a sink, which is thus described once for all streams."""
+_SearchText = Annotated[str, Meta(max_length=MAX_NAME_PATTERN)]
+
 
 class ReadStreams(TaskCall[list[StreamDetail]], name="streams"):
     pass
+
+
+class FoundStreams(msgspec.Struct):
+    """`more`: the node has more tasks than it has read."""
+
+    streams: list[StreamSummary]
+    tones: dict[StreamTone, int]
+    more: bool
+
+
+class ListStreams(TaskSearch[FoundStreams], name="list-streams", kw_only=True):
+    """Any node -> all nodes: list the first streams by `sort` that have this tone, and all `words`."""
+
+    words: list[str]
+    tone: StreamTone | None
+    sort: str
 
 
 class StreamRun(NamedTuple):
@@ -58,26 +125,183 @@ class TaskStreams:
         return describe_streams(self._store.open_task(call.id), self._registry)
 
 
+class StreamLists:
+    """Lists the streams of all tasks. Each node reads the tasks in its slots, and sends only its first streams."""
+
+    tag = "tasks"
+
+    def __init__(self, host: ServiceHost, lists: TaskLists, search: SlotSearch) -> None:
+        self._host = host
+        self._lists = lists
+        self._search = search
+
+    @get("/v1/streams", role="viewer", scope="tenant", problems=(503,))
+    async def list_streams(
+        self, tenant: TenantFilter, *, search: _SearchText = "", task: _SearchText = "", tone: StreamTone | None = None,
+        sort: Literal["status", "name", "age"] = "status", limit: PageSize = 100, cursor: PageCursor = None,
+    ) -> StreamPage:  # fmt: skip
+        """List the streams (tables) of all tasks with their source, sinks, status and freshness.
+
+        Args:
+            search: Words that must all occur in the name of the stream, of its task, its source or its sinks.
+            task: The task name. `*` matches any text, as in `feed-*`.
+            tone: Only streams with this tone.
+            sort: status: problems first; age: the oldest data first.
+
+        """
+        start = parse_offset(cursor or "0")
+        end = start + limit
+        call = ListStreams(
+            slots=[], limit=end, tenant=tenant, name=task or None, words=search.lower().split(), tone=tone, sort=sort
+        )
+        answers, missing = await self._lists.search_mesh(call)
+        streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
+        return StreamPage(
+            items=streams[start:end],
+            next=str(end) if len(streams) > end else None,
+            partial=bool(missing),
+            missing=missing,
+            unsorted=any(answer.more for answer in answers),
+            tones=dict(sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())),
+        )
+
+    @handles
+    async def _find_streams(self, call: ListStreams) -> FoundStreams:
+        streams: list[StreamSummary] = []
+        task_count = 0
+        began = time.thread_time()
+        for reader in self._search.iter_named_first(call):
+            if reader is not None:
+                task_count += 1
+                if task_count > MAX_SORTED_TASKS:
+                    break
+                streams += (stream for stream in await self._summarize_task(reader) if _has_words(stream, call.words))
+            if time.thread_time() - began > YIELD_AFTER:
+                await asyncio.sleep(0)
+                began = time.thread_time()
+        wanted = (stream for stream in streams if call.tone in (None, stream.tone))
+        first = heapq.nsmallest(call.limit + 1, wanted, key=SORT_KEYS[call.sort])
+        return FoundStreams(first, dict(Counter(stream.tone for stream in streams)), task_count > MAX_SORTED_TASKS)
+
+    async def _summarize_task(self, reader: TaskReader) -> list[StreamSummary]:
+        task = describe_with_streams(reader)
+        streams = _outline_streams(reader, task)
+        await add_site_summaries([task], self._host.rpc.call_local)
+        return summarize_streams(task, streams or [_describe_whole_task(task, reader.wall_ms)], self._host.registry)
+
+
+def _describe_whole_task(task: Task, wall_ms: int) -> StreamDetail:
+    """Describe a task whose streams are unknown, because it has not run, or only its sites know them."""
+    whole = StreamDetail(name="", state=task.state, status=task.status)
+    if (sites := task.sites) is not None:
+        whole.dead_letters = sites.dead_letters
+        whole.copied_at = None if sites.data_age is None else format_timestamp(wall_ms - int(1000 * sites.data_age))
+        if task.state == "scheduled":
+            whole.status = next(iter(sites.statuses), "no site")
+    return whole
+
+
+def summarize_streams(task: Task, streams: list[StreamDetail], registry: Registry) -> list[StreamSummary]:
+    """Build the entries of a task in the list of all streams."""
+    source = describe_endpoint(task.spec["source"])
+    sinks = task.spec["sink"]
+    if not task.spec.get("combine_streams") and any(stream.name not in ("", source.objects) for stream in streams):
+        sinks = [add_subfolder(sink, registry) for sink in sinks]
+    templates = [describe_endpoint(fill_stream_name(sink, _NAME_MARK)) for sink in sinks]
+    return [
+        StreamSummary(
+            name=stream.name,
+            task=task.id,
+            task_name=task.name,
+            tenant=task.tenant,
+            source=replace(source, objects=stream.name or source.objects),
+            sinks=[_fill_endpoint(sink, stream.label or stream.name or source.objects) for sink in templates],
+            status=stream.status,
+            tone=TONES.get(stream.status, "idle"),
+            copied_at=stream.copied_at,
+            lag_s=stream.lag_s,
+            error=stream.error or (task.reason if stream.status in ("retrying", "blocked") else None),
+            dead_letters=stream.dead_letters,
+        )
+        for stream in streams
+    ]
+
+
+def _fill_endpoint(sink: TaskEndpoint, name: str) -> TaskEndpoint:
+    name = name or "*"
+    return replace(sink, place=sink.place.replace(_NAME_MARK, name), objects=sink.objects.replace(_NAME_MARK, name))
+
+
+def _has_words(stream: StreamSummary, words: list[str]) -> bool:
+    if not words:
+        return True
+    ends = (f"{end.system} {end.place} {end.objects}" for end in (stream.source, *stream.sinks))
+    text = " ".join([stream.task_name or stream.task, *ends]).lower()
+    return all(word in text for word in words)
+
+
+def _order_by_name(stream: StreamSummary) -> tuple[str, str, str]:
+    return (stream.source.objects or stream.source.place).lower(), stream.task_name or "", stream.task
+
+
 def describe_streams(reader: TaskReader, registry: Registry) -> list[StreamDetail]:
     """Describe the streams of a task. The list is empty before its first run."""
-    task = describe_with_streams(reader)
-    if position := find_change_position(reader.live_task):
-        return list(_describe_tables(reader, task, position, registry))
+    streams = _outline_streams(reader, describe_with_streams(reader))
+    if find_change_position(reader.live_task):
+        _add_table_details(reader, streams, registry)
+        return streams
     history = defaultdict[str, list[StreamRun]](list)
     for run in reader.list_runs():
         for name, stream_run in _split_run(reader, run):
             history[name].append(stream_run)
-    return [_describe_stream(reader, status, history[status.name]) for status in _list_statuses(reader, task)]
+    for stream in streams:
+        _add_history(reader, stream, history[stream.name])
+    return streams
+
+
+def _outline_streams(reader: TaskReader, task: Task) -> list[StreamDetail]:
+    """Describe the status and the freshness of the streams. Unlike their history, that needs only the last runs."""
+    if position := find_change_position(reader.live_task):
+        streams = list(_describe_tables(task, position))
+    else:
+        streams = [StreamDetail(**msgspec.structs.asdict(status)) for status in _list_statuses(reader, task)]
+        times = _find_copy_times(reader, {stream.name for stream in streams if stream.name})
+        for stream in streams:
+            stream.copied_at = times.get(stream.name) if stream.name else task.copied_at
+            stream.dead_letters = stream.dead_letters if stream.name else task.dead_letters
+    for stream in streams:
+        stream.status = choose_stream_status(stream, task)
+    return streams
+
+
+def _find_copy_times(reader: TaskReader, names: set[str]) -> dict[str, str]:
+    """Return for each stream when the last run that has published it began to read. Replays do not count."""
+    times: dict[str, str] = {}
+    for run in sorted(reader.facts.runs.keys() - reader.live_task.replay_runs, reverse=True):
+        facts = reader.facts.runs[run]
+        if len(times) == len(names):
+            break
+        if (fact := merge.pick_run_fact(facts.facts)) is None:
+            continue
+        read_at = format_timestamp(reader.find_read_time(fact))
+        for name in names - times.keys():
+            publish = facts.ended.get(make_publish_key(name))
+            if publish is not None and publish.state == "succeeded":
+                times[name] = read_at
+    return times
 
 
 def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
     """Return the streams of the task. If its plans name none, the whole task is one stream."""
     if task.streams or task.run is None:
         return task.streams
+    run = task.run
+    if run.id in (replays := reader.live_task.replay_runs):
+        run = next((earlier for earlier in reversed(reader.list_runs()) if earlier.id not in replays), run)
     section = reader.effective.spec.incremental
     status = StreamStatus(
-        name="", state=task.run.state, mode=task.mode, records=task.run.records, bytes=task.run.bytes,
-        error=task.run.error, cursor_field=section.field if section else None, dead_letters=task.dead_letters,
+        name="", state=run.state, mode=task.mode, records=run.records, bytes=run.bytes,
+        error=run.error, cursor_field=section.field if section else None, dead_letters=task.dead_letters,
     )  # fmt: skip
     status.cursor = reader.compute_coverage().cursor
     return [status]
@@ -106,29 +330,26 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
         yield stream.name, StreamRun(run, load, stream.generation, is_published, total.written, [*total.schema_changes])
 
 
-def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[StreamRun]) -> StreamDetail:
-    detail = StreamDetail(**msgspec.structs.asdict(status), columns=_find_columns(reader, status.name))
-    detail.dead_letters = status.dead_letters if status.name else len(merge.collect_letter_ids(reader.facts))
+def _add_history(reader: TaskReader, detail: StreamDetail, runs: list[StreamRun]) -> None:
+    detail.columns = _find_columns(reader, detail.name)
     changes = {(summary.load, text): summary.run for summary in reversed(runs) for text in summary.schema_changes}
     detail.schema_changes = [
-        LogEntry(run.started_at or "", text.removeprefix(f"{status.name}: ")) for (_, text), run in changes.items()
+        LogEntry(run.started_at or "", text.removeprefix(f"{detail.name}: ")) for (_, text), run in changes.items()
     ]
     published = [summary for summary in runs if summary.is_published]
     loads = [summary for summary in published if summary.run.id not in reader.live_task.replay_runs]
     if not loads:
-        return detail
+        return
     last = next(
         summary for summary in loads if summary.load == loads[-1].load
     )  # a retry keeps what the first attempt has read
     first = (
-        last if status.mode == "full" else next(summary for summary in loads if summary.generation == last.generation)
+        last if detail.mode == "full" else next(summary for summary in loads if summary.generation == last.generation)
     )
     detail.rows = sum(
         {summary.load: summary.written for summary in published if summary.run.id >= first.run.id}.values()
     )
     detail.rows_since = first.run.started_at
-    detail.copied_at = last.run.started_at
-    return detail
 
 
 def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
@@ -151,17 +372,22 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
     return {}
 
 
-def _describe_tables(
-    reader: TaskReader, task: Task, position: ChangePosition, registry: Registry
-) -> Iterator[StreamDetail]:
-    """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
-    assert task.changes is not None
+def _add_table_details(reader: TaskReader, tables: list[StreamDetail], registry: Registry) -> None:
+    names = [table.name for table in tables]
     changes = [
-        (_find_changed_table(text, position.tables), LogEntry(run.started_at or "", text))
+        (_find_changed_table(text, names), LogEntry(run.started_at or "", text))
         for run in reversed(reader.list_runs())
         for text in run.schema_changes
     ]
     sinks = choose_change_modes(reader.effective.spec, registry).sink
+    for table in tables:
+        table.write_modes = [sink.get("mode") or "append" for sink in sinks]
+        table.schema_changes = [change for changed, change in changes if changed in (table.name, None)]
+
+
+def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDetail]:
+    """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
+    assert task.changes is not None
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
     for name, table in sorted(position.tables.items()):
@@ -171,14 +397,12 @@ def _describe_tables(
             name=name,
             state=state,
             mode="changes",
-            write_modes=[sink.get("mode") or "append" for sink in sinks],
             error=table.shown_reason if table.shown_status else None,
             warnings=[table.reason] if table.reason and not table.shown_status else [],
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
             rows=table.records,
             lag_s=task.changes.lag_s if is_current else None,
             copied_at=format_timestamp(int(1000 * (position.at - position.lag))) if is_current else None,
-            schema_changes=[change for changed, change in changes if changed in (name, None)],
         )
 
 

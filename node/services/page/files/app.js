@@ -5,7 +5,7 @@ import { Problem, get } from './api.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
-import { formatDocumentTitle, renderNavigation } from './navigation.js';
+import { formatDocumentTitle, renderNavigation, revealCurrentLinks } from './navigation.js';
 import { setRole } from './role.js';
 import { card, duration, emptyState, prose } from './show.js';
 
@@ -22,6 +22,7 @@ const VIEWS = {
   new: ['./new.js', 'newTask'],
   settings: ['./settings.js', 'settings'],
   sites: ['./sites.js', 'sites'],
+  tables: ['./tables.js', 'tables'],
   tasks: ['./tasks.js', 'tasks'],
 };
 const TASK_VIEW = ['./task.js', 'task'];
@@ -35,6 +36,7 @@ let mesh = null; // the last overview
 let meshReadAt = 0;
 let timer = 0;
 let latestRefresh = 0;
+let shownAddress = null;
 
 const parseAddress = () => {
   const [path, query] = location.hash.replace(/^#\/?/, '').split('?');
@@ -109,6 +111,8 @@ const refresh = async () => {
   patch(top, renderNavigation(address.page, mesh));
   patch(main, [content]);
   main.removeAttribute('aria-busy');
+  if (shownAddress !== location.hash) revealCurrentLinks();
+  shownAddress = location.hash;
   const pause = Math.min(MAX_REFRESH_MS, Math.max(MIN_REFRESH_MS, PAUSE_FACTOR * (performance.now() - began)));
   if (!main.querySelector('#sign-in-error')) timer = setTimeout(refreshIfVisible, pause);
 };

@@ -22,7 +22,7 @@ const markRow = () => document.activeElement.closest(ROW)?.querySelector('[type=
 
 const showKeys = () => {
   const keys = Object.entries(KEYS).map(([key, [text]]) => [key, text]);
-  const all = [['1 to 8', 'Go to a page'], ...keys, ['Enter', 'Open the row'], ['Esc', 'Close a dialog']];
+  const all = [['1 to 9', 'Go to a page'], ...keys, ['Enter', 'Open the row'], ['Esc', 'Close a dialog']];
   const rows = all.map(([key, text]) => ({ key, cells: [h('kbd', null, key), text] }));
   openDialog('Keyboard shortcuts', table([['Key'], ['What it does']], rows));
 };

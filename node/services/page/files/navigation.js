@@ -10,6 +10,7 @@ import { judgeAll } from './verdict.js';
 const LINKS = [
   { page: '', title: 'Overview', symbol: 'overview' },
   { page: 'tasks', title: 'Tasks', symbol: 'tasks' },
+  { page: 'tables', title: 'Tables', symbol: 'database' },
   { page: 'connections', title: 'Connections', symbol: 'connections' },
   { page: 'dead-letters', title: 'Dead letters', symbol: 'letters' },
   { page: 'mesh', title: 'Mesh', symbol: 'mesh', apart: true },
@@ -43,6 +44,14 @@ export const renderNavigation = (page, mesh) => {
     h('nav', { 'aria-label': 'Pages' }, links.map((link) => renderLink(link, page))),
     h('button.plain', { onclick: () => attempt(signOut) }, icon('sign-out'), h('span', null, 'Sign out')),
   ];
+};
+
+/** On a phone, the navigation and the tabs are one row each. Scroll them sideways to their current link. */
+export const revealCurrentLinks = () => {
+  for (const link of document.querySelectorAll('nav > [aria-current]')) {
+    const row = link.parentElement;
+    row.scrollLeft = link.offsetLeft - row.offsetLeft - (row.clientWidth - link.offsetWidth) / 2;
+  }
 };
 
 /** Return the title of the browser's tab for a page. `ref` names the task or connection that is open. */

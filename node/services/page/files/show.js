@@ -111,18 +111,24 @@ export const emptyState = (symbol, title, text, ...actions) =>
     h('p', null, typeof text === 'string' ? prose(text) : text),
     actions.some(Boolean) && h('div.actions', null, actions));
 
+/** Show an error or a warning below its row, across `width` columns: in one cell, its cause would be cut off. */
+export const renderRemarkRow = (text, width) => Boolean(text) &&
+  h('tr.remark', null, h('td', { colspan: width }, h('div', { title: text }, prose(formatError(text)))));
+
 /**
  * Show a table.
  * @param columns [title, class] for each column. The class 'number' aligns right; 'wide' is hidden on a phone.
- * @param rows {key, cells} for each row.
+ * @param rows {key, cells, remark} for each row. The optional remark is an error or a warning.
  * @param empty A text or an element that is shown if there are no rows.
  */
 export const table = (columns, rows, empty) => {
   if (!rows.length) return empty instanceof Node ? empty : h('p.quiet', null, empty);
   const renderHeading = ([title, kind]) =>
     h('th', { class: kind, scope: 'col' }, title || h('span.hidden', null, 'Actions'));
-  const renderRow = ({ key, cells }) =>
-    h('tr', { 'data-key': key }, cells.map((cell, index) => h('td', { class: columns[index][1] }, cell)));
+  const renderRow = ({ key, cells, remark }) => [
+    h('tr', { 'data-key': key }, cells.map((cell, index) => h('td', { class: columns[index][1] }, cell))),
+    renderRemarkRow(remark, columns.length),
+  ];
   return h('div.scroll', { tabindex: 0 }, h('table', null,
     h('thead', null, h('tr', null, columns.map(renderHeading))),
     h('tbody', null, rows.map(renderRow))));

@@ -3,11 +3,12 @@
 import { h } from './dom.js';
 import { icon } from './icons.js';
 import { bar, capitalize, count, duration, formatError, formatExactTime, number, state, when } from './show.js';
+import { findTasksOfCheck } from './verdict.js';
 
 const STRIP_LENGTH = 12;
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
 const INTERVAL_UNITS = { s: 's', m: 'min', h: 'h', d: 'd', w: 'weeks' };
-const GOOD_RUNS = ['succeeded', 'partial'];
+const UNKNOWN_AGES = { partial: 'Incomplete', stopped: 'Not current', dropped: 'Not current', loading: 'Not current' };
 
 /** The statuses of a site, in the order in which they need attention, and their colours in style.css. */
 export const SITE_TONES = {
@@ -34,7 +35,8 @@ export const renderTaskName = (task) => [
   task.tenant !== 'default' && renderNote(task.tenant),
 ];
 
-const renderEndpoint = ({ system, place, objects }, more = 0) => {
+/** Show a source or a destination. `more`: the number of further destinations. */
+export const renderEndpoint = ({ system, place, objects }, more = 0) => {
   const detail = [place, objects].filter(Boolean).join(' · ');
   return h('div.endpoint', { title: `${system} ${detail}` },
     h('div', null, system, more > 0 && h('span.quiet', null, ` +${more}`)),
@@ -83,20 +85,14 @@ export const renderSchedule = (task) => [
   task.next_run_at && renderNote('next ', when(task.next_run_at)),
 ];
 
-const isFailing = (task) =>
-  task.last_run === 'failed' && task.state !== 'paused' && (task.next_run_at || task.state === 'scheduled');
+const listWarnings = ({ run }) => [...(run?.warnings ?? []), ...Object.keys(run?.records.changed_values ?? {})];
 
-/** A scheduled task shows how its last run has gone wrong, because "scheduled" would look well. */
-const renderMainState = (task) => {
-  if (isFailing(task)) return [state('failing'), task.state === 'running' && state('running')];
-  const word = task.state === 'scheduled' && task.last_run === 'partial' ? 'partial' : task.state;
-  const isExplained = word === 'partial' && task.dead_letters > 0;
-  return !isExplained && state(word);
-};
-
-const findReason = (task) => {
-  if (isFailing(task) || task.state === 'failed') return task.last_error ?? task.reason;
-  return task.reason?.startsWith('last run ') ? task.last_error : task.reason;
+/** Return the error or the warnings of a task, which need the whole width of a list. */
+export const findRemark = (task) => {
+  if (task.sites) return null;
+  if (['retrying', 'blocked'].includes(task.status)) return task.reason;
+  const error = !isStreaming(task) && (task.last_error ?? (task.state === 'failed' && task.reason));
+  return error || listWarnings(task).join('; ');
 };
 
 const renderSiteStatus = ({ state: taskState, sites }) => [
@@ -107,37 +103,45 @@ const renderSiteStatus = ({ state: taskState, sites }) => [
       state(SITE_TONES[status], `${count(total, 'site')}: ${status}`))),
 ];
 
-/** Show the state of a task, and all that is wrong with it. `differing`: the ids of tasks that differ from a source. */
-export const renderStatus = (task, differing) => {
+/** Show the status of a task, and all that is wrong with it. The verdict of `mesh` knows of differences and of lag. */
+export const renderStatus = (task, mesh) => {
   if (task.sites) return renderSiteStatus(task);
+  const differs = findTasksOfCheck(mesh, 'different').has(task.id);
+  const isLate = task.status !== 'late' && (task.late_s > 0 || findTasksOfCheck(mesh, 'late').has(task.id));
+  const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate);
+  const isExplained = task.status === 'partial' && task.dead_letters > 0;
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
-  const warnings = [...(task.run?.warnings ?? []), ...Object.keys(task.run?.records.changed_values ?? {})];
-  const reason = findReason(task) ?? warnings.join('; ');
+  const warnings = listWarnings(task).length;
+  const hasReason = task.reason && !task.reason.startsWith('last run ') && task.reason !== findRemark(task);
   return [
     h('div.badges', null,
-      renderMainState(task),
-      differing.has(task.id) && state('different', 'differs'),
-      task.late_s > 0 && state('late'),
+      !isOutdated && !isExplained && state(task.status),
+      task.state === 'running' && ['failing', 'late'].includes(task.status) && state('running'),
+      differs && state('different', 'differs'),
+      isLate && state('late'),
       stopped > 0 && state('stopped', `${count(stopped, 'stream')} stopped`),
       task.run?.anomalies.length > 0 && state('unusual'),
       task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),
-      warnings.length > 0 && state('warning', count(warnings.length, 'warning'))),
-    reason && h('div.note.cut', { title: reason }, formatError(reason)),
+      warnings > 0 && state('warning', count(warnings, 'warning'))),
+    hasReason && h('div.note.cut', { title: task.reason }, formatError(task.reason)),
   ];
 };
 
-/** Show how old the copy is. */
+/** Show how old the copy of a stream or a task is. `lag_s` is the lag behind the log of the source. */
+export const renderCopyAge = ({ lag_s: lag, copied_at: copiedAt, status }) => {
+  if (lag !== null) return lag < 1 ? 'Live' : `${duration(lag)} behind`;
+  if (copiedAt) return when(copiedAt);
+  return h('span.quiet', null, UNKNOWN_AGES[status] ?? 'No data yet');
+};
+
+/** Show how old the copy of a task is. */
 export const renderFreshness = (task) => {
   const age = task.sites?.data_age ?? null;
   if (age !== null) return [h('div', null, when(Date.now() - age * 1000)), renderNote('oldest site')];
   const lag = task.changes?.lag_s ?? null;
-  if (lag !== null) return [h('div', null, lag < 1 ? 'Live' : `${duration(lag)} behind`), renderNote('replication')];
-  const lastGood = task.recent_runs.findLast((run) => GOOD_RUNS.includes(run.state));
-  const knowsAllRuns = task.recent_runs.length > 0 && task.recent_runs.length < STRIP_LENGTH;
-  const hasAge = task.lag_s !== null && (lastGood || !knowsAllRuns) && task.last_run;
-  const copiedAt = hasAge ? Date.parse(task.as_of) - task.lag_s * 1000 : lastGood?.finished_at;
   return [
-    h('div', null, copiedAt ? when(copiedAt) : h('span.quiet', null, 'No data yet')),
+    h('div', null, renderCopyAge({ ...task, lag_s: lag })),
+    lag !== null && renderNote('replication'),
     task.late_s > 0 && h('div.note.error', null, `${duration(task.late_s)} late`),
   ];
 };

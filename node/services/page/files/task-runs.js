@@ -124,16 +124,18 @@ export function renderRunCharts(task, allRuns) {
   ];
 }
 
-/** A failed run has the full height, so that it stands out although it has read nothing. */
+/** A failed run has a cross above its bar, so that it stands out although it has read nothing. */
 function renderLane(task, runs, { place, ticks }, { title, measure, format }) {
   const top = Math.max(...runs.map(measure));
   const width = runs.length > 40 ? 4 : 8;
   const renderBar = (run) => {
-    const height = run.state === 'failed' ? 1 : Math.max(MIN_BAR_SHARE, measure(run) / (top || 1));
+    const height = Math.max(MIN_BAR_SHARE, measure(run) / (top || 1));
     const href = taskAddress(task, 'runs', { run: run.id });
-    return svg('a', { href, tabindex: -1, 'aria-label': describeRun(run) }, svg('rect', {
+    const x = toPercent(place(Date.parse(run.started_at)));
+    const cross = run.state === 'failed' && svg('text', { x, y: toPercent(Math.max(0.2, 0.95 - height)) }, '×');
+    return svg('a', { href, tabindex: -1, 'aria-label': describeRun(run) }, cross, svg('rect', {
       'data-state': run.anomalies.length ? 'unusual' : run.state,
-      x: toPercent(place(Date.parse(run.started_at))),
+      x,
       y: toPercent(1 - height),
       height: toPercent(height),
       width,

@@ -5,8 +5,9 @@ import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
 import {
-  badge, capitalize, card, count, duration, facts, formatError, lasting, localTime, number, state, table, when,
+  badge, capitalize, card, count, facts, formatError, lasting, localTime, number, state, table,
 } from './show.js';
+import { renderCopyAge } from './task-cells.js';
 import { renderStreamOutcome } from './task-compare.js';
 import {
   nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
@@ -41,29 +42,29 @@ export function renderStreamTable(task, streams, comparison) {
   const columns = [
     ['Stream'],
     ['State'],
-    ['Rows written', 'number'],
-    [task.changes ? 'Replication lag' : 'Data as of'],
+    ['Rows written', 'number wide'],
+    ['Data as of'],
     hasCursors && ['Cursor', 'wide'],
     ['Schema', 'wide'],
     ['Last comparison', 'wide'],
     ['', 'number wide'],
   ];
-  const rows = streams.map((stream) => ({ key: stream.name, cells: listCells(task, stream, comparison, hasCursors) }));
+  const rows = streams.map((stream) => ({
+    key: stream.name,
+    cells: listCells(task, stream, comparison, hasCursors),
+    remark: stream.error ?? stream.warnings[0],
+  }));
   return table(columns.filter(Boolean), rows, 'The streams appear here when the first run has started.');
 }
 
 function listCells(task, stream, comparison, hasCursors) {
   const address = taskAddress(task, 'streams', { name: stream.name });
-  const remark = stream.error ?? stream.warnings[0];
   const changes = stream.schema_changes.length;
   return [
-    [
-      h('a.name', { href: address }, nameStream(task, stream.name)),
-      remark && h('span.reason', { title: remark }, formatError(remark)),
-    ],
-    [state(stream.state), renderLetterNote(task, stream)],
+    h('a.name', { href: address }, nameStream(task, stream.name)),
+    [state(stream.status), stream.dead_letters > 0 && h('div', null, renderLetterLink(task, stream))],
     renderRows(task, stream),
-    renderFreshness(task, stream),
+    renderCopyAge(stream),
     ...(hasCursors ? [renderCursor(stream) ?? '–'] : []),
     h('a', { href: address }, changes ? count(changes, 'change') : 'Columns'),
     renderStreamOutcome(task, comparison, stream.name),
@@ -84,18 +85,6 @@ function renderRows(task, { rows, rows_since: since, records, mode }) {
 const renderLetterLink = (task, stream) =>
   h('a.below', { href: taskAddress(task, 'dead-letters') }, count(stream.dead_letters, 'dead letter'));
 
-/** The state is that of the last run, so it stays "partial" after its dead letters were replayed or discarded. */
-function renderLetterNote(task, stream) {
-  if (stream.dead_letters > 0) return h('div', null, renderLetterLink(task, stream));
-  return stream.state === 'partial' && !stream.error && h('small.below', null, 'no dead letters left');
-}
-
-function renderFreshness(task, stream) {
-  if (stream.lag_s !== null) return stream.lag_s < 1 ? 'under 1 s' : duration(stream.lag_s);
-  if (stream.copied_at) return when(stream.copied_at);
-  return h('span.quiet', null, task.pruned || task.changes ? 'not current' : 'not copied yet');
-}
-
 function renderCursor({ cursor, cursor_field: field }) {
   if (!field) return null;
   return [cursor === null ? h('span.quiet', null, 'none yet') : renderBound(cursor), h('small.below', null, field)];
@@ -107,7 +96,7 @@ function renderReloadButton(task, stream, kind = '') {
 }
 
 function renderStream(task, stream, comparison) {
-  const title = h('span.task-name', null, nameStream(task, stream.name), state(stream.state));
+  const title = h('span.task-name', null, nameStream(task, stream.name), state(stream.status));
   const since = stream.rows_since && h('small.below', null, 'since ', localTime(stream.rows_since));
   return card(null,
     renderCardTitle(title, null, renderReloadButton(task, stream)),
@@ -116,7 +105,7 @@ function renderStream(task, stream, comparison) {
     facts([
       ['Rows written', [number(stream.rows), since]],
       ['In the last run', stream.mode !== 'changes' && count(stream.records.written, 'row')],
-      [task.changes ? 'Replication lag' : 'Data as of', renderFreshness(task, stream)],
+      ['Data as of', renderCopyAge(stream)],
       ['Cursor', renderCursor(stream)],
       ['Reads', READ_MODES[stream.mode]],
       ['Writes', [...new Set(stream.write_modes)].map((mode) => WRITE_MODES[mode] ?? mode).join(', ')],

@@ -15,7 +15,6 @@ import { hasEnded, saveFile, taskAddress } from './task-parts.js';
 import { renderRuns } from './task-runs.js';
 import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
-import { findDifferingTasks } from './verdict.js';
 
 const ACTION_HINTS = {
   retry: 'Repeat what has failed',
@@ -51,7 +50,7 @@ function listParts({ dead_letters: letters, sites }) {
 
 function renderHead(current, mesh) {
   const tenant = current.tenant !== 'default' && ` / ${current.tenant}`;
-  const [badges] = renderStatus(current, findDifferingTasks(mesh));
+  const [badges] = renderStatus(current, mesh);
   const [schedule] = renderSchedule(current);
   return h('div.task-head', null,
     h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.name ?? current.id}`),

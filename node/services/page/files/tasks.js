@@ -4,11 +4,11 @@ import { button, confirmed, control, say, slowDown } from './act.js';
 import { get, post } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
-import { capitalize, card, count, emptyState, number, pageTitle } from './show.js';
+import { capitalize, card, count, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
 import {
-  renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
+  findRemark, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
 } from './task-cells.js';
-import { countTasks, findDifferingTasks } from './verdict.js';
+import { countTasks } from './verdict.js';
 
 const COLUMNS = [
   { title: 'Task', order: 'name', kind: 'col-name', render: renderTaskName },
@@ -40,23 +40,26 @@ export const renderTaskTable = (mesh, items) =>
   renderTable(mesh, COLUMNS.map(({ title, kind }) => h('th', { class: kind, scope: 'col' }, title)), items, () => null);
 
 const renderTable = (mesh, headings, items, renderFirstCell) => {
-  const differing = findDifferingTasks(mesh);
-  const renderRow = (task) => h('tr', { 'data-key': task.id },
-    renderFirstCell(task),
-    COLUMNS.map(({ kind, render }) => h('td', { class: kind }, render(task, differing))));
+  const renderRow = (task) => {
+    const row = h('tr', { 'data-key': task.id },
+      renderFirstCell(task),
+      COLUMNS.map(({ kind, render }) => h('td', { class: kind }, render(task, mesh))));
+    return [row, renderRemarkRow(findRemark(task), row.children.length)];
+  };
   return h('div.scroll', null, h('table.tasks', null,
     h('thead', null, h('tr', null, headings)),
     h('tbody', null, items.map(renderRow))));
 };
 
-const changeQuery = (query, changes) => {
+/** Go to the first page of the list `view`, with these changes to its query. An empty value removes a key. */
+export const changeQuery = (view, query, changes) => {
   const next = new URLSearchParams(query);
   next.delete('cursor');
   for (const [name, value] of Object.entries(changes)) {
     if (value) next.set(name, value);
     else next.delete(name);
   }
-  location.hash = `#/tasks?${next}`;
+  location.hash = `#/${view}?${next}`;
 };
 
 /** The nodes know the causes of the 1000 tasks that failed last. `ids` lists all of them that have this cause. */
@@ -66,16 +69,23 @@ const fetchFailedTasks = async (group, query) => {
   return { ...page, next: null, items: items.slice(0, PAGE_SIZE), ids: items.map(({ id }) => id) };
 };
 
-const renderChip = (label, isPressed, onclick, title) =>
+/** Show a filter that is on or off. */
+export const renderChip = (label, isPressed, onclick, title) =>
   h('button.chip', { 'aria-pressed': String(isPressed), onclick, title }, label);
 
-const renderSearch = (label, value, search) => h('input', {
+/** Show a field that calls `search` with its text. */
+export const renderSearch = (label, value, search) => h('input', {
   type: 'search',
   placeholder: label,
   'aria-label': label,
   value: value ?? '',
   onchange: (event) => search(event.target.value.trim()),
 });
+
+/** Show the buttons that lead to the first and the next page of a list. */
+export const renderPaging = (page, query, go) => h('div.actions', null,
+  query.has('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
+  page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page'));
 
 const renderFilters = (mesh, filter, go) => {
   const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
@@ -173,7 +183,7 @@ export const tasks = async ({ mesh, query, refresh }) => {
   for (const id of marked) if (!page.items.some((task) => task.id === id)) marked.delete(id);
   const title = pageTitle('Tasks', 'What is copied from where to where, and how fresh it is.');
   if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];
-  const go = (changes) => changeQuery(query, changes);
+  const go = (changes) => changeQuery('tasks', query, changes);
   return [
     title,
     renderFilters(mesh, filter, go),
@@ -181,8 +191,6 @@ export const tasks = async ({ mesh, query, refresh }) => {
     page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
     page.partial && h('p.notice', null, 'Tasks may be missing, because some nodes did not answer.'),
     renderList(page, { mesh, filter, sort, go, refresh }),
-    h('div.actions', null,
-      query.has('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
-      page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page')),
+    renderPaging(page, query, go),
   ];
 };

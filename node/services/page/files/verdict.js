@@ -9,9 +9,9 @@ export const countTasks = (mesh) => Object.values(mesh.tasks).reduce((sum, tasks
 export const listChecks = ({ verdict, problems }) =>
   verdict.checks.map((check) => ({ ...check, problems: problems.filter(({ id }) => check.problems.includes(id)) }));
 
-/** Return the ids of the tasks whose last comparison has found differences. */
-export const findDifferingTasks = (mesh) => {
-  const { problems } = listChecks(mesh).find(({ id }) => id === 'different');
+/** Return the ids of the tasks that a check of the verdict names, such as 'different' or 'late'. */
+export const findTasksOfCheck = (mesh, check) => {
+  const { problems } = listChecks(mesh).find(({ id }) => id === check);
   return new Set(problems.flatMap(({ examples }) => examples.map(({ task }) => task)));
 };
 

@@ -1,0 +1,49 @@
+"""Says in one word how a task or a stream is doing. The web page, `collect top` and `collect show` all use this word.
+
+The state alone would mislead: a task is "scheduled" whether its runs succeed or fail, and a stream keeps the state of
+its last run while its task is paused.
+"""
+
+from collect_node.schema.tasks import NO_NODE, StreamStatus, Task
+from node.core.scheduling.task import LiveTask
+
+_STATUSES_OF_STALE_COPIES = ("paused", "blocked", "late", "cancelled")
+
+
+def choose_task_status(task: Task, live_task: LiveTask) -> str:
+    """Return `Task.status`. All other fields of the task must be filled."""
+    if task.state not in ("scheduled", "pending", "running") or live_task.effective.spec.sites is not None:
+        return task.state
+    if (task.reason or "").startswith(NO_NODE):
+        return "blocked"
+    is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
+    if live_task.is_streaming and not is_retrying:
+        has_all_rows = not (task.dead_letters or (task.changes and task.changes.tables))
+        return "streaming" if has_all_rows and task.reason is None else task.state
+    load = live_task.find_last_load()
+    if live_task.recurring and "failed" in (task.last_run, load and load.state):
+        return "failing"
+    if is_retrying:
+        return "retrying"
+    if task.late_s:
+        return "late"
+    if task.state != "scheduled" or load is None or load.state == "cancelled":
+        return task.state
+    has_stopped_tables = task.changes and any(table.state == "stopped" for table in task.changes.tables)
+    return "partial" if load.error or task.dead_letters or has_stopped_tables else "healthy"
+
+
+def choose_stream_status(stream: StreamStatus, task: Task) -> str:
+    """Return `StreamDetail.status`."""
+    if stream.state == "running" and stream.error:
+        return "retrying"
+    if stream.state not in ("succeeded", "partial", "streaming", "loading"):
+        return stream.state
+    is_planned = task.run is not None and bool(task.run.shards)
+    if task.status == "retrying" and (stream.mode == "changes" or not is_planned):
+        return "retrying"
+    if stream.dead_letters or stream.error:
+        return "partial"
+    if task.status in _STATUSES_OF_STALE_COPIES:
+        return task.status
+    return "succeeded" if stream.state == "partial" else stream.state  # its dead letters were replayed or discarded

@@ -1,0 +1,85 @@
+// The tables of all tasks. The nodes search, sort and count them, and one request fills a whole page.
+
+import { get } from './api.js';
+import { h } from './dom.js';
+import { card, count, emptyState, number, pageTitle, state, table } from './show.js';
+import { renderCopyAge, renderEndpoint } from './task-cells.js';
+import { changeQuery, renderChip, renderNoTasks, renderPaging, renderSearch } from './tasks.js';
+import { countTasks, findTasksOfCheck } from './verdict.js';
+
+const PAGE_SIZE = 50;
+const TONES = {
+  failed: 'Failed', warning: 'Warning', paused: 'Paused', running: 'Running', idle: 'Idle', good: 'Healthy',
+};
+const ORDERS = { status: 'Problems first', age: 'Oldest data first', name: 'By name' };
+const COLUMNS = [
+  ['Table', 'col-name'], ['Source', 'col-end'], ['Destination', 'col-end'], ['Status', 'col-status'],
+  ['Data as of', 'col-freshness'],
+];
+
+const renderFilters = (page, filter, go) => {
+  const total = Object.values(page.tones).reduce((sum, tables) => sum + tables, 0);
+  const tones = Object.entries(TONES).filter(([tone]) => page.tones[tone] || tone === filter.tone);
+  const renderToneChip = ([tone, label]) =>
+    renderChip([label, ' ', h('b', null, number(page.tones[tone] ?? 0))], tone === filter.tone, () => go({ tone }));
+  const renderOrder = ([sort, label]) => h('option', { value: sort, selected: sort === filter.sort }, label);
+  return h('div.filters', null,
+    renderSearch('Search tables', filter.search, (search) => go({ search })),
+    (page.unsorted || filter.task) && renderSearch('Task', filter.task, (task) => go({ task })),
+    renderChip(['All ', h('b', null, number(total))], !filter.tone, () => go({ tone: '' })),
+    tones.map(renderToneChip),
+    h('select', { 'aria-label': 'Order', onchange: ({ target }) => go({ sort: target.value }) },
+      Object.entries(ORDERS).map(renderOrder)));
+};
+
+const renderName = ({ name, source, task, task_name: taskName, tenant }, mesh) => {
+  const address = `#/tasks/${task}`;
+  const href = name ? `${address}/streams?${new URLSearchParams({ name })}` : address;
+  const owner = tenant !== 'default' && !mesh.tenant && `${tenant} / `;
+  return [
+    h('a.name', { href }, source.objects || source.place || source.system),
+    h('div.note', null, 'in ', owner, h('a', { href: address }, taskName ?? task)),
+  ];
+};
+
+/** A comparison and the allowed lag are judged for a whole task, so their badges name the task. */
+const renderStatus = (stream, differing, lagging) => h('div.badges', null,
+  state(stream.tone, stream.status),
+  stream.dead_letters > 0 && state('warning', count(stream.dead_letters, 'dead letter')),
+  differing.has(stream.task) && state('different', 'task differs'),
+  lagging.has(stream.task) && stream.status !== 'late' && state('late', 'task is behind'));
+
+const renderList = (page, mesh) => {
+  const [differing, lagging] = ['different', 'late'].map((check) => findTasksOfCheck(mesh, check));
+  const toRow = (stream) => ({
+    key: `${stream.task} ${stream.name}`,
+    cells: [
+      renderName(stream, mesh),
+      renderEndpoint({ ...stream.source, objects: '' }),
+      stream.sinks.map((sink) => renderEndpoint(sink)),
+      renderStatus(stream, differing, lagging),
+      renderCopyAge(stream),
+    ],
+    remark: stream.error,
+  });
+  const clear = h('a.button', { href: '#/tables' }, 'Show all tables');
+  const empty = emptyState('search', 'No table matches', 'Try another word, or remove a filter.', clear);
+  return card(null, h('div.tasks.tables', null, table(COLUMNS, page.items.map(toRow), empty)));
+};
+
+/** The view `#/tables`. Its filters, its order and its page are kept in the address. */
+export const tables = async ({ mesh, query }) => {
+  const title = pageTitle('Tables', 'Every table of every task: where it is copied to, and how fresh the copy is.');
+  const filter = Object.fromEntries(['search', 'task', 'tone', 'sort'].map((key) => [key, query.get(key)]));
+  const page = await get('/v1/streams', { ...filter, limit: PAGE_SIZE, cursor: query.get('cursor') });
+  if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];
+  const go = (changes) => changeQuery('tables', query, changes);
+  return [
+    title,
+    renderFilters(page, filter, go),
+    page.unsorted && h('p.notice', null, 'There are too many tasks to list all tables. Enter a task, such as shop-*.'),
+    page.partial && h('p.notice', null, 'Tables may be missing, because some nodes did not answer.'),
+    renderList(page, mesh),
+    renderPaging(page, query, go),
+  ];
+};
