@@ -4,7 +4,7 @@ The state alone would mislead: a task is "scheduled" whether its runs succeed or
 its last run while its task is paused.
 """
 
-from collect_node.schema.tasks import NO_NODE, StreamStatus, Task
+from collect_node.schema.tasks import NO_NODE, StreamDetail, Task
 from node.core.scheduling.task import LiveTask
 
 _STATUSES_OF_STALE_COPIES = ("paused", "blocked", "late", "cancelled")
@@ -33,8 +33,10 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
     return "partial" if load.error or task.dead_letters or has_stopped_tables else "healthy"
 
 
-def choose_stream_status(stream: StreamStatus, task: Task) -> str:
-    """Return `StreamDetail.status`."""
+def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> str:
+    """Return `StreamDetail.status`. `max_lag`: the seconds by which a table may be behind the log."""
+    if stream.state in ("pending", "running") and task.status in ("paused", "blocked"):
+        return task.status
     if stream.state == "running" and stream.error:
         return "retrying"
     if stream.state not in ("succeeded", "partial", "streaming", "loading"):
@@ -46,4 +48,6 @@ def choose_stream_status(stream: StreamStatus, task: Task) -> str:
         return "partial"
     if task.status in _STATUSES_OF_STALE_COPIES:
         return task.status
+    if stream.state == "streaming" and (stream.lag_s or 0) > max_lag:
+        return "late"
     return "succeeded" if stream.state == "partial" else stream.state  # its dead letters were replayed or discarded

@@ -28,7 +28,7 @@ ALTER TABLE payments ADD PRIMARY KEY (id);
 DATABASES = ("page_shop", "page_warehouse")
 REGIONS = {"berlin": "eu", "lisbon": "eu", "oslo": "eu", "virginia": "us"}
 SCHEDULES = {"customers": "0 6 * * *", "orders": "every 1h", "products": "30 2 * * 1", "payments": "every 6h"}
-VIEWS = ("", "tasks", "mesh", "alerts", "settings", "settings/history", "settings/tokens", "settings/audit")
+VIEWS = ("", "tasks", "tables", "mesh", "alerts", "settings", "settings/history", "settings/tokens", "settings/audit")
 
 
 @asynccontextmanager
@@ -119,14 +119,22 @@ async def check_task_list(tab: BrowserTab) -> None:
     requests: list[str] = []
     tab.page.on("request", lambda request: requests.append(request.url))
     await tab.visit("#/tasks")
-    payments = tab.page.locator("tr", has_text="payments")
+    payments = tab.page.locator("tr[data-key]", has_text="payments")
     text = " ".join((await payments.inner_text()).split())
     assert "PostgreSQL shop · payments to PostgreSQL warehouse · payments Every 6 h" in text
     assert "failing" in text
     assert await payments.locator(".run-strip [data-state=succeeded]").count() >= 4
     assert await payments.locator(".run-strip i").last.get_attribute("data-state") == "failed"
     assert not [url for url in requests if "/v1/tasks/" in url]
+    assert "payments" in await payments.locator("+ .remark").inner_text()
+    await tab.page.locator("tr", has_text="customers").locator("[data-state=healthy]").wait_for()
     await tab.take_picture("tasks-light")
+    await tab.visit("#/tables")
+    await tab.take_picture("tables-light")
+    await tab.click("Failed 1")
+    await tab.page.locator("tbody tr[data-key]").nth(1).wait_for(state="detached")
+    text = " ".join((await tab.page.inner_text("tbody")).split())
+    assert text.startswith("payments task payments PostgreSQL shop PostgreSQL warehouse · payments failed")
 
 
 async def use_keyboard(tab: BrowserTab) -> None:

@@ -42,6 +42,7 @@ async def test_an_operator_adds_watches_and_controls_sites(tmp_path: Path) -> No
             await tab.take_picture("sites-overview")
             await tab.visit("#/tasks")
             await tab.wait_for_text("2 sites: offline")
+            assert [(row.status, row.tone) for row in (await client.list_streams()).items] == [("offline", "warning")]
             await show_stopped_tables(tab, mesh)
             assert tab.complaints == []
 

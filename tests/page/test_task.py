@@ -318,7 +318,7 @@ async def test_a_scheduled_task_whose_run_failed_is_shown_as_failing(shop: Shop)
     assert await shop.tab.page.locator(".task-head .state").first.get_attribute("data-state") == "failing"
     await shop.tab.wait_for_text("PostgreSQL shop")
     await shop.inspect("task-runs", "Errors and warnings", "#/tasks/stock/runs")
-    assert await shop.tab.page.locator('.lane [data-state="failed"]').first.get_attribute("height") == "100.000%"
+    assert await shop.tab.page.locator('.lane [data-state="failed"]').first.get_attribute("height") == "5.000%"
 
 
 async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop) -> None:
@@ -330,6 +330,9 @@ async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop
     await shop.tab.wait_for_text("customers\tstreaming\t1,200")
     shop.source.run("ALTER TABLE customers ADD COLUMN vip boolean", "UPDATE customers SET vip = true WHERE id <= 3")
     await shop.inspect("task-changes", "customers\tstreaming\t1,203")
+    mirror = await shop.client.get_task("events")
+    assert mirror.run is not None
+    assert mirror.run.progress is None
     await shop.inspect("task-changes-stream", "olumn vip was added", "#/tasks/events/streams?name=customers")
     assert [stream.name for stream in await shop.client.get_streams("events") if stream.schema_changes] == ["customers"]
     edited = {**spec, "transform": [{"plugin": "fields", "drop": ["updated_at"]}]}

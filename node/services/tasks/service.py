@@ -88,7 +88,7 @@ class TaskService(Service):
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),
             TaskEdits(replicas, self.submits, host.registry, losses),
-            TaskStreams(replicas, store, host.registry),
+            TaskStreams(host, replicas, store),
             TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),

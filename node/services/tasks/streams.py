@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import heapq
+import math
 import re
 import time
 from collections import Counter, defaultdict
@@ -48,6 +49,7 @@ from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
+from node.source_slots import SLOT_LAG
 from node.spec.endpoints import describe_endpoint
 from node.spec.streams import add_subfolder, fill_stream_name
 from plugins.registry import Registry
@@ -110,10 +112,10 @@ class StreamRun(NamedTuple):
 class TaskStreams:
     tag = "tasks"
 
-    def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, store: TaskStore) -> None:
+        self._host = host
         self._replicas = replicas
         self._store = store
-        self._registry = registry
 
     @get("/v1/tasks/{id}/streams", **READ_TASK)
     async def read_streams(self, task: PathTask) -> list[StreamDetail]:
@@ -122,7 +124,7 @@ class TaskStreams:
 
     @handles
     async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
-        return describe_streams(self._store.open_task(call.id), self._registry)
+        return describe_streams(self._store.open_task(call.id), self._host.registry, self._host.settings.get(SLOT_LAG))
 
 
 class StreamLists:
@@ -185,9 +187,9 @@ class StreamLists:
 
     async def _summarize_task(self, reader: TaskReader) -> list[StreamSummary]:
         task = describe_with_streams(reader)
-        streams = _outline_streams(reader, task)
+        streams = _outline_streams(reader, task, self._host.settings.get(SLOT_LAG))
         await add_site_summaries([task], self._host.rpc.call_local)
-        return summarize_streams(task, streams or [_describe_whole_task(task, reader.wall_ms)], self._host.registry)
+        return _summarize_streams(task, streams or [_describe_whole_task(task, reader.wall_ms)], self._host.registry)
 
 
 def _describe_whole_task(task: Task, wall_ms: int) -> StreamDetail:
@@ -201,7 +203,7 @@ def _describe_whole_task(task: Task, wall_ms: int) -> StreamDetail:
     return whole
 
 
-def summarize_streams(task: Task, streams: list[StreamDetail], registry: Registry) -> list[StreamSummary]:
+def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Registry) -> list[StreamSummary]:
     """Build the entries of a task in the list of all streams."""
     source = describe_endpoint(task.spec["source"])
     sinks = task.spec["sink"]
@@ -244,9 +246,12 @@ def _order_by_name(stream: StreamSummary) -> tuple[str, str, str]:
     return (stream.source.objects or stream.source.place).lower(), stream.task_name or "", stream.task
 
 
-def describe_streams(reader: TaskReader, registry: Registry) -> list[StreamDetail]:
-    """Describe the streams of a task. The list is empty before its first run."""
-    streams = _outline_streams(reader, describe_with_streams(reader))
+def describe_streams(reader: TaskReader, registry: Registry, max_lag: float = math.inf) -> list[StreamDetail]:
+    """Describe the streams of a task. The list is empty before its first run.
+
+    `max_lag`: a table is late if it is more seconds than this behind the log.
+    """
+    streams = _outline_streams(reader, describe_with_streams(reader), max_lag)
     if find_change_position(reader.live_task):
         _add_table_details(reader, streams, registry)
         return streams
@@ -259,7 +264,7 @@ def describe_streams(reader: TaskReader, registry: Registry) -> list[StreamDetai
     return streams
 
 
-def _outline_streams(reader: TaskReader, task: Task) -> list[StreamDetail]:
+def _outline_streams(reader: TaskReader, task: Task, max_lag: float) -> list[StreamDetail]:
     """Describe the status and the freshness of the streams. Unlike their history, that needs only the last runs."""
     if position := find_change_position(reader.live_task):
         streams = list(_describe_tables(task, position))
@@ -270,7 +275,7 @@ def _outline_streams(reader: TaskReader, task: Task) -> list[StreamDetail]:
             stream.copied_at = times.get(stream.name) if stream.name else task.copied_at
             stream.dead_letters = stream.dead_letters if stream.name else task.dead_letters
     for stream in streams:
-        stream.status = choose_stream_status(stream, task)
+        stream.status = choose_stream_status(stream, task, max_lag)
     return streams
 
 
@@ -390,6 +395,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
     assert task.changes is not None
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
+    task_error = task.last_error if following == "failed" else None
     for name, table in sorted(position.tables.items()):
         state = table.shown_status or ("loading" if table.load else following)
         is_current = table.live and not table.status
@@ -397,7 +403,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
             name=name,
             state=state,
             mode="changes",
-            error=table.shown_reason if table.shown_status else None,
+            error=table.shown_reason if table.shown_status else task_error,
             warnings=[table.reason] if table.reason and not table.shown_status else [],
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
             rows=table.records,

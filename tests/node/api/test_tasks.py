@@ -2,6 +2,8 @@
 
 import asyncio
 import io
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -274,6 +276,29 @@ async def test_a_list_with_too_many_tasks_is_marked_unsorted(
     monkeypatch.setattr("node.services.tasks.listing.MAX_SORTED_TASKS", 10)
     page = await client.list_tasks(tenant="crowd", sort="name")
     assert (len(page.items), page.unsorted) == (10, True)
+
+
+async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningNode, client: AsyncClient) -> None:
+    with closing(sqlite3.connect(node.root / "listed.db")) as db:
+        db.executescript("".join(f"CREATE TABLE {name} AS SELECT 1 AS id;" for name in ("ant", "bee", "cat")))
+    (node.root / "listed.jsonl").write_text('{"n": 1}\nbroken\n')
+    sources = {"db": {"plugin": "sql", "url": "sqlite:listed.db"}, "file": {"plugin": "jsonl", "path": "listed.jsonl"}}
+    for name, source in sources.items():
+        spec = {"name": f"listed-{name}", "source": source, "sink": {"plugin": "csv", "path": f"listed-{name}"}}
+        task = await wait_for_task(client, (await client.submit_task(spec)).id)
+    assert task.run is not None
+    await client.control_task(task.id, "retry", {"dead_letters": True})
+    replayed = await wait_for_task(client, task.id)
+    assert replayed.copied_at == task.run.started_at
+    first = await client.list_streams(search="LISTED-", limit=3)
+    second = await client.list_streams(search="LISTED-", limit=3, cursor=first.next)
+    assert (first.tones, second.next) == ({"warning": 1, "good": 3}, None)
+    assert [(row.name, row.status, row.sinks[0].place) for row in (*first.items, *second.items)] == [
+        ("", "partial", "listed-file"),
+        *((name, "succeeded", f"listed-db/{name}") for name in ("ant", "bee", "cat")),
+    ]
+    assert first.items[0].copied_at == task.run.started_at
+    assert [row.name for row in (await client.list_streams(search="sqlite listed bee")).items] == ["bee"]
 
 
 async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncClient, http: ClientSession) -> None:

@@ -5,7 +5,7 @@ import { Problem, get } from './api.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
-import { formatDocumentTitle, renderNavigation, revealCurrentLinks } from './navigation.js';
+import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
 import { setRole } from './role.js';
 import { card, duration, emptyState, prose } from './show.js';
 
@@ -111,7 +111,7 @@ const refresh = async () => {
   patch(top, renderNavigation(address.page, mesh));
   patch(main, [content]);
   main.removeAttribute('aria-busy');
-  if (shownAddress !== location.hash) revealCurrentLinks();
+  if (shownAddress !== location.hash) revealCurrentLink();
   shownAddress = location.hash;
   const pause = Math.min(MAX_REFRESH_MS, Math.max(MIN_REFRESH_MS, PAUSE_FACTOR * (performance.now() - began)));
   if (!main.querySelector('#sign-in-error')) timer = setTimeout(refreshIfVisible, pause);

@@ -46,12 +46,10 @@ export const renderNavigation = (page, mesh) => {
   ];
 };
 
-/** On a phone, the navigation and the tabs are one row each. Scroll them sideways to their current link. */
-export const revealCurrentLinks = () => {
-  for (const link of document.querySelectorAll('nav > [aria-current]')) {
-    const row = link.parentElement;
-    row.scrollLeft = link.offsetLeft - row.offsetLeft - (row.clientWidth - link.offsetWidth) / 2;
-  }
+/** On a phone, the navigation is one row. Scroll it sideways to the current link. */
+export const revealCurrentLink = () => {
+  const link = document.querySelector('#top nav [aria-current]');
+  if (link) link.parentElement.scrollLeft = link.offsetLeft - (innerWidth - link.offsetWidth) / 2;
 };
 
 /** Return the title of the browser's tab for a page. `ref` names the task or connection that is open. */

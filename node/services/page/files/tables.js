@@ -38,26 +38,25 @@ const renderName = ({ name, source, task, task_name: taskName, tenant }, mesh) =
   const owner = tenant !== 'default' && !mesh.tenant && `${tenant} / `;
   return [
     h('a.name', { href }, source.objects || source.place || source.system),
-    h('div.note', null, 'in ', owner, h('a', { href: address }, taskName ?? task)),
+    h('div.note', null, 'task ', owner, h('a', { href: address }, taskName ?? task)),
   ];
 };
 
-/** A comparison and the allowed lag are judged for a whole task, so their badges name the task. */
-const renderStatus = (stream, differing, lagging) => h('div.badges', null,
-  state(stream.tone, stream.status),
+/** The verdict knows only which tasks differ from their sources, so that badge names the task. */
+const renderStatus = (stream, differing) => h('div.badges', null,
+  !(stream.status === 'partial' && stream.dead_letters > 0) && state(stream.tone, stream.status),
   stream.dead_letters > 0 && state('warning', count(stream.dead_letters, 'dead letter')),
-  differing.has(stream.task) && state('different', 'task differs'),
-  lagging.has(stream.task) && stream.status !== 'late' && state('late', 'task is behind'));
+  differing.has(stream.task) && state('different', 'task differs'));
 
 const renderList = (page, mesh) => {
-  const [differing, lagging] = ['different', 'late'].map((check) => findTasksOfCheck(mesh, check));
+  const differing = findTasksOfCheck(mesh, 'different');
   const toRow = (stream) => ({
     key: `${stream.task} ${stream.name}`,
     cells: [
       renderName(stream, mesh),
       renderEndpoint({ ...stream.source, objects: '' }),
       stream.sinks.map((sink) => renderEndpoint(sink)),
-      renderStatus(stream, differing, lagging),
+      renderStatus(stream, differing),
       renderCopyAge(stream),
     ],
     remark: stream.error,

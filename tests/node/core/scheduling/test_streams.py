@@ -8,6 +8,8 @@ from node.core.protocol.jobs import Job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.services.alerts.symptoms import find_symptoms
+from node.services.tasks.streams import describe_streams
+from plugins.registry import Registry
 from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
 from tests.node.core.scheduling.test_pruning import INCREMENTAL, get_stored_facts, submit_scheduled
@@ -76,6 +78,43 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     symptoms = find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0)
     assert ("failed", "stream b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
     assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
+
+
+def test_the_status_of_a_task_and_of_its_streams_follows_its_runs() -> None:
+    desk, task = submit_scheduled(**INCREMENTAL)
+
+    def read_statuses() -> list[str]:
+        reader = desk.get_reader(task)
+        return [reader.describe_task().status, *(stream.status for stream in describe_streams(reader, Registry()))]
+
+    def read_times() -> list[str | None]:
+        reader = desk.get_reader(task)
+        return [reader.describe_task().copied_at, *(each.copied_at for each in describe_streams(reader, Registry()))]
+
+    def run_streams(end_of_b: str) -> None:
+        desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
+        plan_streams(desk, "ab")
+        for key in ("a/0", "a/(publish)", "b/0"):
+            end_job([desk], key, max_cursor=1)
+        end_job([desk], "b/(publish)", end_of_b, retryable=False, error="no room" * (end_of_b == "failed"))
+
+    assert (read_statuses(), read_times()) == (["scheduled"], [None])
+    run_streams("done")
+    assert read_statuses() == ["healthy", "succeeded", "succeeded"]
+    first = desk.get_reader(task).list_runs()[0].started_at
+    desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
+    desk.end_job(desk.only_job("plan"), "failed", retryable=True, error="the source is down")
+    assert read_statuses() == ["retrying"] * 3
+    desk.advance(10)
+    desk.end_job(desk.only_job("plan"), "failed", retryable=False, error="the source is down")
+    desk.advance(1)
+    assert (read_statuses(), read_times()) == (["failing", "failed", "failed"], [first] * 3)
+    assert [row.error for row in describe_with_streams(desk.get_reader(task)).streams] == ["the source is down"] * 2
+    run_streams("failed")
+    last = desk.get_reader(task).list_runs()[-1].started_at
+    assert (read_statuses(), read_times()) == (["partial", "succeeded", "failed"], [first, last, first])
+    desk.send_command(task, "pause")
+    assert read_statuses() == ["paused", "paused", "failed"]
 
 
 def test_a_new_steward_publishes_only_the_remaining_streams() -> None:

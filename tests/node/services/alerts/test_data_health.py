@@ -168,6 +168,9 @@ async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, .
         AsyncClient([nodes[0].url], tokens["south"]) as south,
     ):
         own, other = await north.get_cluster(), await south.get_cluster()
+        own_streams, other_streams = await north.list_streams(), await south.list_streams()
+    assert ([row.task for row in own_streams.items], own_streams.tones) == ([task.id], {"failed": 1})
+    assert (other_streams.items, other_streams.tones) == ([], {})
     assert own.health is not None
     assert (own.health.state, own.health.concerns[0].what[:23]) == ("failing", "task secret-plan failed")
     assert (other.health, other.warnings) == (MeshHealth(state="good", summary="all nodes work"), [])

@@ -1,4 +1,4 @@
-"""What a node finds after a restart."""
+"""What a node finds after a restart, and when an alert about a stopped table ends."""
 
 from contextlib import closing
 from pathlib import Path
@@ -6,10 +6,34 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
+from collect_node.plugin.changes import ChangePosition, TableState, format_stop_alert, parse_stop_alert
+from collect_node.schema.alerts import AlertExample
+from node.services.alerts.raised import RaisedAlert, is_table_stopped
+from node.services.alerts.symptoms import Symptom
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.test_alerts import FAILING
+
+
+@pytest.mark.parametrize(
+    ("tables", "seconds_later", "expected"),
+    [
+        ({"t 1": TableState(status="stopped")}, 7200, True),
+        ({"t 1": TableState(code="key", load="again")}, 60, True),
+        ({"t 1": TableState(live=True)}, 60, False),
+        ({"t 2": TableState(status="stopped")}, 60, False),
+        ({"t 1": TableState(live=True)}, -60, None),
+        ({"t 1": TableState(status="dropped")}, 60, None),
+    ],
+)
+def test_the_checkpoint_decides_whether_a_table_is_still_stopped(
+    tables: dict[str, TableState], seconds_later: int, *, expected: bool | None
+) -> None:
+    text = format_stop_alert("t 1", "it has no primary key")
+    symptom = Symptom("default", "plugin", text, AlertExample("mirror", text))
+    alert = RaisedAlert(symptom, parse_stop_alert(text), boottime=0, wall_ms=1_000_000)
+    assert is_table_stopped(alert, ChangePosition(log=1, tables=tables, at=1000 + seconds_later)) is expected
 
 
 async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
