@@ -157,6 +157,12 @@ async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None
         await watcher.refresh_snapshot(looking, rows=1)
         assert [row.id for row in build_task_rows(watcher.snapshot, looking)] == [done]
         assert format_list_title(watcher.snapshot, 1).startswith("tasks  1 of ")
+        following = asyncio.create_task(watcher.follow_events())
+        async with asyncio.timeout(60):
+            while not any(line.endswith("feed-done  succeeded") for line in watcher.events):  # it ended before
+                await asyncio.sleep(0.05)
+        following.cancel()
+        await asyncio.gather(following, return_exceptions=True)
 
 
 class ManualClock:

@@ -35,10 +35,10 @@ def test_a_mesh_that_a_node_left_is_not_sick() -> None:
 
 def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
     health = MeshHealth(state="failing", summary="")
-    feed = make_task("feed", "running", last_run="failed", next_run_at="2030-01-01T00:00:00Z")
+    feed = make_task("feed", "running", status="failing")
     seen = make_snapshot(cluster=make_cluster(nodes=[make_node("n1")], health=health), tasks=(make_task("fine"), feed))
     assert view.build_header(seen, now=100.0)[:2] == ("1/1 nodes, failing", True)
-    assert [row.trouble for row in view.build_task_rows(seen, UiState(filter="failed"))] == ["failed"]
+    assert [row.state for row in view.build_task_rows(seen, UiState(filter="failed"))] == ["failing"]
 
 
 def test_members_are_sorted_by_name_and_show_their_problems() -> None:

@@ -94,13 +94,13 @@ class PluginAlerts:
             yield from symptoms.values()
 
     def _read_checkpoint(self, task_id: str) -> ChangePosition | None:
-        """Return the last checkpoint of a task. A task that was deleted or cancelled has one without tables."""
+        """Return the last checkpoint of a task, unless it is paused. A deleted or cancelled task has no tables."""
         parsed = parse_task_id(task_id)
         if parsed is None or (task := self._find_task(parsed)) is None:
             return None
         if task.desired.deleted or is_cancelled(task):
             return ChangePosition(log=None, at=math.inf)
-        return find_change_position(task)
+        return None if task.desired.paused else find_change_position(task)
 
 
 def is_table_stopped(alert: RaisedAlert, checkpoint: ChangePosition | None) -> bool | None:
