@@ -279,7 +279,10 @@ class SlotSearch:
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[TaskReader | None]:
-        """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
+        """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there.
+
+        Use each reader before the next await, because its batch may be archived then.
+        """
         states = frozenset(search.state)
         tenant = search.tenant
         name = search.name
@@ -396,10 +399,10 @@ async def _take_tasks(
     """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
     tasks = []
     for count, reader in enumerate(examined, 1):
-        if count % ITEMS_PER_YIELD == 0:
-            await asyncio.sleep(0)  # yield to other work
         if reader is not None:
             tasks.append(_describe_listed_task(reader))
+        if count % ITEMS_PER_YIELD == 0:
+            await asyncio.sleep(0)  # yield to other work
         if len(tasks) == max_tasks or count == max_examined:
             return tasks, True
     return tasks, False
