@@ -473,7 +473,7 @@ class StreamSummary(msgspec.Struct, kw_only=True):
     - `name`: "" if the task has only one stream.
     - `task`, `task_name`: the id and the name of its task.
     - `status`, `copied_at`, `lag_s`, `error`, `dead_letters`: as in `StreamDetail`. With `sites`, they are those of
-      the worst site.
+      the worst site. The status is "differs" if the last comparison has found differences.
     """
 
     name: str

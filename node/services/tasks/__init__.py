@@ -10,6 +10,7 @@ preview.py       says what a submit would do, and reads the first records of a t
 listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 report.py        says where the time of a run went
+streams.py       describes the streams of one task, and lists those of all tasks
 timeline.py      lists what has happened to a task
 control.py       changes tasks
 control_options.py  the arguments of these changes

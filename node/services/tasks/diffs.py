@@ -44,7 +44,7 @@ from node.spec.companions import (
 from node.spec.model import RequestBody
 from node.spec.streams import matches_stream
 from plugins.registry import Registry
-from sharding.ids import parse_task_id
+from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES, StartRun
 from state.facts import FIRST_RUN, split_shard_key
@@ -104,6 +104,14 @@ class TaskDiffs:
         self._replicas = replicas
         self._store = store
         self._registry = registry
+
+    async def list_differing_streams(self, task: TaskId) -> list[str]:
+        """Return the streams that differ in the latest comparison of a task. Empty if that cannot be read."""
+        try:
+            result = await self._replicas.read(task.slot, ReadDiff(str(task), keys=False))
+        except Refused:
+            return []
+        return [stream.name for stream in result.streams if stream.state == "different"]
 
     @post("/v1/tasks/{id}/diff", status=202, destroys=True, **_CHANGE)
     async def start_diff(

@@ -74,6 +74,7 @@ class TaskService(Service):
         inspections = CopyInspections(host)
         losses = LossQueries(replicas, inspections)
         search = SlotSearch(host.core, host.driver.compactor)
+        diffs = TaskDiffs(replicas, store, host.registry)
         self.parts = (
             self.submits,
             self.submits.upstream,
@@ -89,13 +90,13 @@ class TaskService(Service):
             AssignedTaskCalls(host, replicas, self.submits, self.lists),
             TaskEdits(replicas, self.submits, host.registry, losses),
             TaskStreams(host, replicas, store),
-            TaskDiffs(replicas, store, host.registry),
+            diffs,
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
             TaskCreator(store, host.registry),
             TaskChanger(store, host.registry, host.health.list_connections),
             search,
-            StreamLists(host, self.lists, search),
+            StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             LetterWrites(host, store),
             LatencyProbe(host.rules),

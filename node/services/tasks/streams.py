@@ -7,7 +7,7 @@ import math
 import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import msgspec
@@ -30,7 +30,7 @@ from collect_node.schema.tasks import (
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.api.request import PageSize, TenantFilter
 from node.api.route import get
-from node.calls import TaskSearch, handles
+from node.calls import ReadTaskScan, TaskSearch, handles
 from node.core.change_view import find_change_position
 from node.core.status_view import choose_stream_status
 from node.core.stream_view import describe_with_streams
@@ -50,9 +50,11 @@ from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
 from node.source_slots import SLOT_LAG
+from node.spec.companions import DIFFERENT
 from node.spec.endpoints import describe_endpoint
 from node.spec.streams import add_subfolder, fill_stream_name
 from plugins.registry import Registry
+from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
 
@@ -60,7 +62,7 @@ YIELD_AFTER = 0.005
 """Seconds after which a search yields to other work."""
 TONES: dict[str, StreamTone] = {
     **dict.fromkeys((*PROBLEM_RULES, "partial", "late", "retrying", "dropped", "no site"), "warning"),
-    **dict.fromkeys((*CRITICAL, "failed", "failing", "stopped", "missing", "blocked"), "failed"),
+    **dict.fromkeys((*CRITICAL, "failed", "failing", "stopped", "missing", "blocked", "differs"), "failed"),
     **dict.fromkeys(("running", "loading"), "running"),
     **dict.fromkeys(("succeeded", "healthy", "streaming", "online"), "good"),
     "paused": "paused",
@@ -91,11 +93,15 @@ class FoundStreams(msgspec.Struct):
 
 
 class ListStreams(TaskSearch[FoundStreams], name="list-streams", kw_only=True):
-    """Any node -> all nodes: list the first streams by `sort` that have this tone, and all `words`."""
+    """Any node -> all nodes: list the first streams by `sort` that have this tone, and all `words`.
+
+    `differing`: the id of a task that differs from its source -> the streams that differ; empty if they are unknown.
+    """
 
     words: list[str]
     tone: StreamTone | None
     sort: str
+    differing: dict[str, list[str]]
 
 
 class StreamRun(NamedTuple):
@@ -132,10 +138,17 @@ class StreamLists:
 
     tag = "tasks"
 
-    def __init__(self, host: ServiceHost, lists: TaskLists, search: SlotSearch) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        lists: TaskLists,
+        search: SlotSearch,
+        list_differing: Callable[[TaskId], Awaitable[list[str]]],
+    ) -> None:
         self._host = host
         self._lists = lists
         self._search = search
+        self._list_differing = list_differing
 
     @get("/v1/streams", role="viewer", scope="tenant", problems=(503,))
     async def list_streams(
@@ -154,7 +167,14 @@ class StreamLists:
         start = parse_offset(cursor or "0")
         end = start + limit
         call = ListStreams(
-            slots=[], limit=end, tenant=tenant, name=task or None, words=search.lower().split(), tone=tone, sort=sort
+            slots=[],
+            limit=end,
+            tenant=tenant,
+            name=task or None,
+            words=search.lower().split(),
+            tone=tone,
+            sort=sort,
+            differing=await self._find_differences(tenant),
         )
         answers, missing = await self._lists.search_mesh(call)
         streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
@@ -167,6 +187,14 @@ class StreamLists:
             tones=dict(sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())),
         )
 
+    async def _find_differences(self, tenant: str | None) -> dict[str, list[str]]:
+        """Return `ListStreams.differing` for the tasks that the verdict on the data names."""
+        scans = await self._host.ask_live_nodes(ReadTaskScan(tenant))
+        problems = (problem for scan in scans.values() if scan for problem in scan.problems)
+        examples = (example for problem in problems if problem.cause == DIFFERENT for example in problem.examples)
+        tasks = list({task for example in examples if (task := parse_task_id(example.task or ""))})
+        return dict(zip(map(str, tasks), await asyncio.gather(*map(self._list_differing, tasks)), strict=True))
+
     @handles
     async def _find_streams(self, call: ListStreams) -> FoundStreams:
         streams: list[StreamSummary] = []
@@ -177,7 +205,8 @@ class StreamLists:
                 task_count += 1
                 if task_count > MAX_SORTED_TASKS:
                     break
-                streams += (stream for stream in await self._summarize_task(reader) if _has_words(stream, call.words))
+                of_task = await self._summarize_task(reader, call.differing.get(str(reader.id)))
+                streams += (stream for stream in of_task if _has_words(stream, call.words))
             if time.thread_time() - began > YIELD_AFTER:
                 await asyncio.sleep(0)
                 began = time.thread_time()
@@ -185,11 +214,21 @@ class StreamLists:
         first = heapq.nsmallest(call.limit + 1, wanted, key=SORT_KEYS[call.sort])
         return FoundStreams(first, dict(Counter(stream.tone for stream in streams)), task_count > MAX_SORTED_TASKS)
 
-    async def _summarize_task(self, reader: TaskReader) -> list[StreamSummary]:
+    async def _summarize_task(self, reader: TaskReader, differing: list[str] | None) -> list[StreamSummary]:
         task = describe_with_streams(reader)
         streams = _outline_streams(reader, task, self._host.settings.get(SLOT_LAG))
         await add_site_summaries([task], self._host.rpc.call_local)
-        return _summarize_streams(task, streams or [_describe_whole_task(task, reader.wall_ms)], self._host.registry)
+        streams = streams or [_describe_whole_task(task, reader.wall_ms)]
+        if differing is not None:
+            _mark_differences(streams, differing)
+        return _summarize_streams(task, streams, self._host.registry)
+
+
+def _mark_differences(streams: list[StreamDetail], names: list[str]) -> None:
+    """Mark the streams that differ from their source, or all if none has one of these names. A failure stays."""
+    for stream in [stream for stream in streams if stream.name in names] or streams:
+        if TONES.get(stream.status) not in ("failed", None):
+            stream.status = "differs"
 
 
 def _describe_whole_task(task: Task, wall_ms: int) -> StreamDetail:
@@ -243,7 +282,11 @@ def _has_words(stream: StreamSummary, words: list[str]) -> bool:
 
 
 def _order_by_name(stream: StreamSummary) -> tuple[str, str, str]:
-    return (stream.source.objects or stream.source.place).lower(), stream.task_name or "", stream.task
+    return (
+        (stream.source.objects or stream.source.place.rpartition("/")[2]).lower(),
+        stream.task_name or "",
+        stream.task,
+    )
 
 
 def describe_streams(reader: TaskReader, registry: Registry, max_lag: float = math.inf) -> list[StreamDetail]:

@@ -5,7 +5,7 @@ import { h } from './dom.js';
 import { card, count, emptyState, number, pageTitle, state, table } from './show.js';
 import { renderCopyAge, renderEndpoint } from './task-cells.js';
 import { changeQuery, renderChip, renderNoTasks, renderPaging, renderSearch } from './tasks.js';
-import { countTasks, findTasksOfCheck } from './verdict.js';
+import { countTasks } from './verdict.js';
 
 const PAGE_SIZE = 50;
 const TONES = {
@@ -37,26 +37,23 @@ const renderName = ({ name, source, task, task_name: taskName, tenant }, mesh) =
   const href = name ? `${address}/streams?${new URLSearchParams({ name })}` : address;
   const owner = tenant !== 'default' && !mesh.tenant && `${tenant} / `;
   return [
-    h('a.name', { href }, source.objects || source.place || source.system),
+    h('a.name', { href }, source.objects || source.place.split('/').pop() || source.system),
     h('div.note', null, 'task ', owner, h('a', { href: address }, taskName ?? task)),
   ];
 };
 
-/** The verdict knows only which tasks differ from their sources, so that badge names the task. */
-const renderStatus = (stream, differing) => h('div.badges', null,
-  !(stream.status === 'partial' && stream.dead_letters > 0) && state(stream.tone, stream.status),
-  stream.dead_letters > 0 && state('warning', count(stream.dead_letters, 'dead letter')),
-  differing.has(stream.task) && state('different', 'task differs'));
+const renderStatus = ({ status, tone, dead_letters: letters }) => h('div.badges', null,
+  !(status === 'partial' && letters > 0) && state(tone, status),
+  letters > 0 && state('warning', count(letters, 'dead letter')));
 
 const renderList = (page, mesh) => {
-  const differing = findTasksOfCheck(mesh, 'different');
   const toRow = (stream) => ({
     key: `${stream.task} ${stream.name}`,
     cells: [
       renderName(stream, mesh),
       renderEndpoint({ ...stream.source, objects: '' }),
       stream.sinks.map((sink) => renderEndpoint(sink)),
-      renderStatus(stream, differing),
+      renderStatus(stream),
       renderCopyAge(stream),
     ],
     remark: stream.error,
