@@ -92,7 +92,7 @@ class FoundStreams(msgspec.Struct):
     more: bool
 
 
-class ListStreams(TaskSearch[FoundStreams], name="list-streams", kw_only=True):
+class SearchStreams(TaskSearch[FoundStreams], name="search-streams", kw_only=True):
     """Any node -> all nodes: list the first streams by `sort` that have this tone, and all `words`.
 
     `differing`: the id of a task that differs from its source -> the streams that differ; empty if they are unknown.
@@ -166,7 +166,7 @@ class StreamLists:
         """
         start = parse_offset(cursor or "0")
         end = start + limit
-        call = ListStreams(
+        call = SearchStreams(
             slots=[],
             limit=end,
             tenant=tenant,
@@ -188,7 +188,7 @@ class StreamLists:
         )
 
     async def _find_differences(self, tenant: str | None) -> dict[str, list[str]]:
-        """Return `ListStreams.differing` for the tasks that the verdict on the data names."""
+        """Return `SearchStreams.differing` for the tasks that the verdict on the data names."""
         scans = await self._host.ask_live_nodes(ReadTaskScan(tenant))
         problems = (problem for scan in scans.values() if scan for problem in scan.problems)
         examples = (example for problem in problems if problem.cause == DIFFERENT for example in problem.examples)
@@ -196,7 +196,7 @@ class StreamLists:
         return dict(zip(map(str, tasks), await asyncio.gather(*map(self._list_differing, tasks)), strict=True))
 
     @handles
-    async def _find_streams(self, call: ListStreams) -> FoundStreams:
+    async def _find_streams(self, call: SearchStreams) -> FoundStreams:
         streams: list[StreamSummary] = []
         task_count = 0
         began = time.thread_time()
