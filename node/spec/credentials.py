@@ -10,7 +10,8 @@ from node.spec.problems import SpecProblems
 
 _NAME = re.compile(
     r"(.*[-_])?(authorization|cookie|api[-_]?key|token|secret|password|passwd|pwd|signature|credential|jwt)|key|sig"
-    r"|(access|auth|api)token",
+    r"|(.*[-_])?(access|account|api|app|auth|bearer|client|consumer|private|refresh|secret|session|subscription)"
+    r"[-_]?(key|secret|token)",
     re.IGNORECASE,
 )
 MIN_KEY_LENGTH = 16

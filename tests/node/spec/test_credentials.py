@@ -22,6 +22,10 @@ from node.spec.credentials import list_credential_warnings
             '{secret = "NAME"} in params or headers',
         ),
         ({"parent": {"url": "https://x.org/?key=abc123"}}, "source.parent.url", "in params"),
+        *(
+            ({"url": f"https://x.org/?{name}=abc123"}, "source.url", "in params")
+            for name in ("clientSecret", "access_key", "refreshToken", "Ocp-Apim-Subscription-Key")
+        ),
         ({"dsn": "postgresql://ann:abc123@db/shop"}, "source.dsn", 'password = {secret = "NAME"}'),
     ],
 )
