@@ -180,6 +180,7 @@ def node(cloud: Cloud, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nod
         running.owner = next(folder.glob("data/*token")).read_text().strip()
         cloud.run(add_tenant())
         running.add_bucket(running.owner, "lake", "writer", AWS, tenant="sales")
+        running.call(running.tenant, "test_connection", "lake")  # the host signs the first request for the role's keys
         yield running
     stored = b"".join(file.read_bytes() for file in folder.rglob("*") if file.is_file())
     assert not [secret for secret in cloud.list_secrets() if secret.encode() in stored]
