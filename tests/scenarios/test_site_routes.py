@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from deltalake.exceptions import TableNotFoundError
 from redis import Redis
 
 from collect_node.plugin import Record
@@ -66,7 +67,8 @@ async def wait_for_rows(mesh: SiteMesh, read: Callable[[], Iterable[Record]], ro
 
     async def is_equal() -> bool:
         nonlocal seen
-        with contextlib.suppress(FileNotFoundError):  # a run has just replaced the file
+        # A run may have just replaced the file, or not yet have created the table.
+        with contextlib.suppress(FileNotFoundError, TableNotFoundError):
             seen = Counter((row["_site"], int(row["id"])) for row in await asyncio.to_thread(read))
         return seen == expected
 
