@@ -59,8 +59,8 @@ async def _plan_new_tables(source: Database, sink: Database, inventory: Inventor
         return await plan_same_postgresql(source, sink, inventory)
     if isinstance(source, Mysql):
         inventory.findings += await restore_defaults(source, inventory)
-    if isinstance(source, Mysql) and isinstance(sink, Mysql):
         inventory.findings += await restore_members(source, inventory)
+    if isinstance(source, Mysql) and isinstance(sink, Mysql):
         return await plan_same_mysql(source, sink, inventory)
     return await plan_translation(source, sink, inventory)
 

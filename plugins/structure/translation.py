@@ -21,7 +21,7 @@ from plugins.structure.quoting import quote_name, quote_text
 from plugins.structure.rehearsal import explain_refusal, rehearse_plan, withdraw_statements
 from plugins.structure.row_checks import find_orphans
 from plugins.structure.source_tables import MAX_INDEX_BYTES, SourceColumn, SourceTable, SourceTables
-from plugins.structure.tokens import NotUnderstood, Token, split_tokens
+from plugins.structure.tokens import NotUnderstood
 
 MAX_NAMES = 8
 """Examples in a note."""
@@ -270,7 +270,7 @@ class _TableWriter:
         quoted = quote_name(column.name)
         declaration = column.described.declaration if self._writer.is_mysql else ""
         type_name = find_type_name(declaration)
-        members = [token.value for token in _list_arguments(declaration) if token.kind == "text"]
+        members = [token.value for token in column.parsed.arguments if token.kind == "text"]
         listed = ", ".join(map(quote_text, dict.fromkeys([*members, *column.stored_members])))
         condition = {
             "enum": f"{quoted} IN ({listed})",
@@ -424,10 +424,6 @@ class _TableWriter:
             if not orphans:
                 sql = f"ALTER TABLE {self._quoted} VALIDATE CONSTRAINT {quote_name(name)}"
                 self._add_statement("validation", "foreign-key", name, sql)
-
-
-def _list_arguments(declaration: str) -> Sequence[Token]:
-    return next((token.items for token in split_tokens(declaration, is_mysql=True) if token.kind == "group"), ())
 
 
 def _format_parts(parts: Sequence[IndexPart], expressions: Sequence[str]) -> str:

@@ -157,6 +157,19 @@ async def test_mysql_tables_behave_as_before(server: str, postgresql: str, reque
     assert {"constraint:sales.few", "trigger:notes.notes_on_update"} <= {*await move.check()}
 
 
+@pytest.mark.parametrize(("server", "losses"), [("mariadb", []), ("mysql8", ["emoji:t.mood", "emoji:t.tags"])])
+async def test_an_unused_emoji_member_is_allowed_or_is_a_loss(
+    server: str, losses: list[str], postgresql: str, request: pytest.FixtureRequest
+) -> None:
+    script = "CREATE TABLE t (id int PRIMARY KEY, mood enum('a', '😀'), tags set('a', '😀')) CHARSET utf8mb4"
+    move, _ = await prepare_move(request.getfixturevalue(server), postgresql, script)
+    await move.make_plan()
+    assert move.list_names("loss") == losses
+    await move.build()
+    if not losses:
+        assert await compare_behaviour(move, ["INSERT INTO t VALUES (1, '😀', 'a,😀')"]) == ["accepted"]
+
+
 async def test_sqlite_tables_behave_as_before(tmp_path: Path, postgresql: str) -> None:
     move, _ = await prepare_move(tmp_path, postgresql, SQLITE)
     assert (await move.make_plan()).list_open_findings([]) == []
