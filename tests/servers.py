@@ -388,6 +388,8 @@ POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
 LOGICAL_SERVERS = ["postgresql_logical", "postgresql18_logical"]
 """The fixtures for tests of change data capture that depend on the version of the server."""
 _LOGICAL_FLAGS = ("-c", "wal_level=logical", "-c", "max_replication_slots=60", "-c", "wal_writer_delay=10ms")
+_NO_AUTOVACUUM = ("-c", "autovacuum=off")
+"""For the servers that tests share. Autovacuum would visit each of their hundreds of databases every minute."""
 
 
 @contextlib.contextmanager
@@ -418,9 +420,7 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
         )
         rules = data / "pg_hba.conf"
         rules.write_text(f"host all locked,renewed 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
-    # Autovacuum would visit each of the hundreds of scratch databases every minute, which takes a third of a core.
-    command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-cfsync=off", "-cautovacuum=off"]
-    command += flags
+    command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-c", "fsync=off", *flags]
     ready = [str(Path(server).with_name("pg_isready")), "-h", "127.0.0.1", "-p", str(port)]
     with run_server(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):
         yield f"postgresql://postgres@127.0.0.1:{port}"
@@ -428,14 +428,14 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
 
 @pytest.fixture(scope="session")
 def postgresql() -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder)) as url:
+    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *_NO_AUTOVACUUM) as url:
         yield url
 
 
 @pytest.fixture(scope="session")
 def postgresql_logical() -> Iterator[str]:
     """A server for logical replication. A new slot waits for all transactions, so other tests must not use it."""
-    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *_LOGICAL_FLAGS) as url:
+    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *_LOGICAL_FLAGS, *_NO_AUTOVACUUM) as url:
         yield url
 
 
@@ -456,7 +456,7 @@ def run_postgresql18(*flags: str, primary: str = "") -> Iterator[str]:
 @pytest.fixture(scope="session")
 def postgresql18_logical() -> Iterator[str]:
     """The same as `postgresql_logical`, with PostgreSQL 18."""
-    with run_postgresql18() as url:
+    with run_postgresql18(*_NO_AUTOVACUUM) as url:
         yield url
 
 

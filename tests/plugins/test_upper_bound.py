@@ -41,7 +41,7 @@ CURSORS: dict[str, Callable[[int], Any]] = {
 @pytest.mark.parametrize("keyed", [True, False], ids=["keyed", "unkeyed"])
 @pytest.mark.parametrize("cursor", CURSORS)
 @pytest.mark.parametrize("existing", [0, 20])
-@pytest.mark.campaign("20-*-unkeyed", "20-digits-*", "20-long decimals-*", "20-*")
+@pytest.mark.campaign("20-*")
 async def test_mongodb_catches_up_with_a_writer(
     mongodb: str, tmp_path: Path, cursor: str, keyed: bool, existing: int
 ) -> None:

@@ -205,7 +205,7 @@ class Follower(Copier):
 
     @property
     def _loaded_mark(self) -> Path:
-        """The file that exists once the first load is done. After a signal, only the sink has the position."""
+        """The file that exists once the first load is done. After a kill, only the sink may have the position."""
         return self._job.folder / "node/loaded"
 
     async def _prepare_run(self) -> None:
