@@ -15,7 +15,7 @@ from state import merge
 from state.commands import Command, CommandSites, decode_command
 
 MAX_ENTRIES = 200
-PLUGIN_SECTIONS = ("/source", "/sink", "/transform")
+HIDDEN_SECTIONS = ("/source", "/sink", "/transform", "/streams", "/steps")
 """Values in these sections are not shown: an earlier spec may have held a password."""
 RUN_LEVELS: dict[str, LogLevel] = {"failed": "error", "partial": "warning"}
 COMMAND_TEXTS = {
@@ -84,7 +84,7 @@ def _describe_change(before: Any, after: Any) -> str:
     lines = []
     for pointer, values in diff_specs(before, after).items():
         old, new = ("the default" if value is None else value for value in values)
-        how = "" if pointer.startswith(PLUGIN_SECTIONS) else f" from {old} to {new}"
+        how = "" if pointer.startswith(HIDDEN_SECTIONS) else f" from {old} to {new}"
         lines.append(f"{pointer[1:].replace('/', '.')} changed{how}")
     return "; ".join(lines)
 

@@ -20,6 +20,15 @@ def test_changes_are_logged_without_the_options_of_plugins() -> None:
     assert texts[-1] == "submitted"
 
 
+def test_a_credential_that_was_taken_out_of_a_step_or_a_stream_is_not_logged() -> None:
+    feed = ScheduledTask()
+    for key in ("sesame", {"secret": "KEY"}):
+        streams = {"t": {"transform": [{"plugin": "t", "key": key}]}}
+        spec = make_spec(schedule="every 30s", streams=streams, steps=[{"program": "dbt", "env": {"PASSWORD": key}}])
+        feed.desk.send_command(feed.id, "replace", spec=spec)
+    assert "sesame" not in str(build_timeline(feed.get_reader()))
+
+
 def test_a_run_of_another_steward_is_a_handover() -> None:
     reader = ScheduledTask().get_reader()
     name = max(reader.facts.runs)
