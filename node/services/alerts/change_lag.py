@@ -80,9 +80,8 @@ class ChangeWatcher:
             if changes is None:  # it has no checkpoint yet
                 began_ms = max([task.group.created_ms, *(request.at_ms for request in task.desired.requests[:1])])
                 changes = ChangeStatus(lag_s=(now_ms - began_ms) / 1000, retained_bytes=size.retained if size else None)
-            if changes is not None:
-                yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
-                yield from _find_stopped_tables(task, changes)
+            yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
+            yield from _find_stopped_tables(task, changes)
 
     def list_fresh_tasks(self) -> Iterator[LiveTask]:
         """Yield the running tasks whose tables all follow the log, within the allowed lag."""

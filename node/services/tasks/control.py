@@ -620,9 +620,8 @@ def _command_sites(
     if call.action == "cancel" or spec.sites is None:
         raise build_refusal(409, "at-sites", "only run, pause, resume and retry of a task with `sites` take a site")
     command = build_site_command(call.action, options)
-    if command.action == "refresh" and not (registry.find_source(spec.source["plugin"]) or Source).replayable:
-        detail = "the source gives each record only once, so the task cannot collect everything again"
-        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    if command.action == "refresh":
+        _require_replayable_source(spec, registry)
     if command.action == "reload" and (obstacle := TaskLosses(reader, registry).explain_site_reload_obstacle()):
         remedy = "--full-refresh replaces the rows of the site"
         raise build_refusal(409, "no-reload", f"the task cannot be reloaded by key: {obstacle}; {remedy}")
@@ -1016,12 +1015,16 @@ def _build_reset_command(
 ) -> ReplaceSpec:
     """Build the command that starts the task over, whatever its sinks hold. Raises Refused 409."""
     spec = rebind_spec(reader.effective.current, connections, registry)
-    if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
-        detail = "the source gives each record only once, so the task cannot collect everything again"
-        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    _require_replayable_source(spec, registry)
     if not _captures_changes(reader, registry):  # its open run is replaced
         _require_idle_task(reader)
     return _build_next_generation(reader, spec)
+
+
+def _require_replayable_source(spec: TaskSpec, registry: Registry) -> None:
+    if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
+        detail = "the source gives each record only once, so the task cannot collect everything again"
+        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
 
 
 def _build_next_generation(reader: TaskReader, spec: TaskSpec) -> ReplaceSpec:

@@ -334,8 +334,7 @@ class TaskLosses:
         if _extract_layout(before, self._registry) != _extract_layout(after, self._registry):
             return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
         for stream in self._list_streams():
-            modes = {self._get_write_mode(stream, index) for index in range(len(before.sink))}
-            if "append" in modes:
+            if "append" in self._list_write_modes(stream):
                 return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
         return ""
 
