@@ -99,8 +99,10 @@ class ThroughputService(Service):
         failed = sum(number for (_, state), number in counters.runs.items() if state == "failed")
         counted = [written, counters.read_bytes.total(), dead, counters.runs.total(), failed]
         if counted != self._counted:
+            # The totals fall when `RunCounters` drops some of its counts.
+            increases = [max(0, now - before) for now, before in zip(counted, self._counted, strict=True)]
             for ring in self._rings.values():
-                ring.add(counted_at, [now - before for now, before in zip(counted, self._counted, strict=True)])
+                ring.add(counted_at, increases)
             self._counted = counted
             self._unsaved = True
 

@@ -107,7 +107,8 @@ class ClusterOverview:
             self._samples.popleft()
         then, runs_then, written_then = self._samples[0]
         seconds = max(now - then, 0.001)
-        return round((runs - runs_then) / seconds, 1), round((written - written_then) / seconds, 1)
+        # The totals fall when a tenant is deleted.
+        return round(max(0, runs - runs_then) / seconds, 1), round(max(0, written - written_then) / seconds, 1)
 
     def record_sample(self) -> None:
         """Extend the history. Call it every `HISTORY_STEP` seconds."""

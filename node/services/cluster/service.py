@@ -46,6 +46,9 @@ class ClusterService(Service):
     def list_warnings(self) -> Iterable[str]:
         return self.host.notices()
 
+    def forget_tenant(self, tenant: str) -> None:
+        self._tenants.forget_tenant(tenant)
+
     async def run(self) -> None:
         while True:
             self.host.health.broadcast_facts()

@@ -64,6 +64,11 @@ class TenantView:
         """Extend the history. Call it every `HISTORY_STEP` seconds."""
         self._samples.append(self._take_sample())
 
+    def forget_tenant(self, tenant: str) -> None:
+        for sample in self._samples:
+            sample.runs.pop(tenant, None)
+            sample.records.pop(tenant, None)
+
     @handles
     async def _report_status(self, call: ReadTenantStatus) -> TenantStatus:
         counts = await self._host.counts.read_user_counts()

@@ -9,15 +9,20 @@ from msgspec import Meta
 
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import DeletionReport
-from node.api.context import record_change
+from node.api.context import Caller, record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
-from node.calls import CheckRetentionRules, handles
+from node.calls import Call, CheckRetentionRules, handles
 from node.logs import get_logger
 from node.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.retention.rules import RULES, RUNS
-from node.services.retention.support import refuse_futile_erasure, refuse_unenforceable_rules, refuse_unenforceable_task
+from node.services.retention.support import (
+    Rules,
+    refuse_futile_erasure,
+    refuse_unenforceable_rules,
+    refuse_unenforceable_task,
+)
 from node.services.retention.sweep import Sweeper, SweepRequest
 from node.spec.effective import decode_spec
 from node.spec.model import RequestBody
@@ -47,6 +52,10 @@ class ErasureBody(RetentionBody, kw_only=True):
     values: Annotated[list[Text], Meta(min_length=1, max_length=1000)]
 
 
+class NoteCleanSweep(Call[None], name="sweep-clean"):
+    """Any node -> all nodes: a sweep of all tasks has had no problem, so end the warning about an earlier one."""
+
+
 class RetentionService(Service):
     tag = "retention"
     settings = (RULES, RUNS)
@@ -56,7 +65,8 @@ class RetentionService(Service):
         self._sweeps = Sweeper(host)
         self.parts = (self._sweeps, self._sweeps.sinks)
         self.checks = (self._check_tasks,)
-        self._failed = False
+        self._failed_rules: Rules | None = None
+        """The rules of the last hourly sweep, if it has had problems."""
         host.settings.add_listener(RUNS.key, self._apply_run_limit)
 
     def _apply_run_limit(self) -> None:
@@ -83,20 +93,41 @@ class RetentionService(Service):
 
     @post("/v1/retention", role="admin", scope="tenant", body_required=True, destroys=False)
     async def apply_retention(
-        self, request: web.Request, tenant: TenantFilter, body: RetentionBody
+        self, request: web.Request, caller: Caller, tenant: TenantFilter, body: RetentionBody
     ) -> list[DeletionReport]:
         """Apply the retention rules now. The answer comes when that is done."""
-        return await self._sweep_mesh(request, SweepRequest(tenant=tenant, task=body.task, plan=body.plan))
+        order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, tenant_epoch=caller.tenant_epoch)
+        reports = await self._sweep_mesh(request, order)
+        if order == SweepRequest() and not any(report.problem for report in reports):
+            await self.host.ask_live_nodes(NoteCleanSweep())
+        return reports
+
+    @handles
+    async def _note_clean_sweep(self, _: NoteCleanSweep) -> None:
+        self._failed_rules = None
 
     @post("/v1/erasures", role="admin", scope="tenant", problems=(409,), destroys=True)
     async def erase_records(
-        self, request: web.Request, tenant: TenantFilter, body: ErasureBody, *, confirmed: Confirmed = False
+        self,
+        request: web.Request,
+        caller: Caller,
+        tenant: TenantFilter,
+        body: ErasureBody,
+        *,
+        confirmed: Confirmed = False,
     ) -> list[DeletionReport]:
         """Delete records from sinks and dead letters, by the value of a field.
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
-        order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
+        order = SweepRequest(
+            tenant=tenant,
+            task=body.task,
+            plan=body.plan,
+            field=body.field,
+            values=tuple(body.values),
+            tenant_epoch=caller.tenant_epoch,
+        )
         if body.task:
             refuse_futile_erasure(await self._sweeps.list_task_support(order))
         loss = Loss(
@@ -115,23 +146,27 @@ class RetentionService(Service):
         return reports
 
     async def run(self) -> None:
-        core = self.host.core
         while True:
             await asyncio.sleep(SWEEP_INTERVAL)
-            slots = [slot for slot in core.replicator.ledgers if core.find_steward(slot) == core.me]
-            try:
-                reports = await self._sweeps.expire_audit_logs([core.me], SweepRequest())
-                reports += [report async for report in self._sweeps.sweep_slots(slots, SweepRequest())]
-                problems = [f"{report.task or report.tenant}: {report.problem}" for report in reports if report.problem]
-                self.host.driver.compactor.rotate_log()
-            except (CorruptData, OSError) as error:
-                problems = [str(error)]
-            if problems:
-                log.warning("retention could not delete everything", problems=problems[:5])
-            self._failed = bool(problems)
+            await self.sweep_own_slots()
+
+    async def sweep_own_slots(self) -> None:
+        core = self.host.core
+        rules = self.host.settings.get_all_values(RULES)
+        slots = [slot for slot in core.replicator.ledgers if core.find_steward(slot) == core.me]
+        try:
+            reports = await self._sweeps.expire_audit_logs([core.me], SweepRequest())
+            reports += [report async for report in self._sweeps.sweep_slots(slots, SweepRequest())]
+            problems = [f"{report.task or report.tenant}: {report.problem}" for report in reports if report.problem]
+            self.host.driver.compactor.rotate_log()
+        except (CorruptData, OSError) as error:
+            problems = [str(error)]
+        if problems:
+            log.warning("retention could not delete everything", problems=problems[:5])
+        self._failed_rules = rules if problems else None
 
     def list_warnings(self) -> Iterable[str]:
-        if self._failed:
+        if self._failed_rules == self.host.settings.get_all_values(RULES):
             yield "some data is kept longer than its rule allows; `collect cluster retention` says why"
 
     async def collect_metrics(self) -> Iterable[Metric]:

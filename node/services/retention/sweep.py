@@ -36,7 +36,7 @@ from node.services.retention.erasure import (
     list_definition_problems,
 )
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
-from node.services.retention.support import TaskSupport, explain_unerasable, list_unerasable_sinks
+from node.services.retention.support import ERASE_REMEDY, TaskSupport, explain_unerasable, list_unerasable_sinks
 from node.spec.companions import is_companion, parse_companion_name
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
@@ -50,13 +50,17 @@ log = get_logger(__name__)
 
 
 class SweepRequest(msgspec.Struct, kw_only=True):
-    """With `field` and `values`: erase these records. Without: apply the rules. `task`: a name, an id or a pattern."""
+    """With `field` and `values`: erase these records. Without: apply the rules. `task`: a name, an id or a pattern.
+
+    `tenant_epoch`: that of the sender's token. Older tasks are those of a deleted tenant, and are left out.
+    """
 
     tenant: str | None = None
     task: str | None = None
     field: str = ""
     values: tuple[str, ...] = ()
     plan: bool = False
+    tenant_epoch: int = 0
 
     def selects_task(self, task: TaskId, tenant: str, name: str | None) -> bool:
         """Check whether this task is selected. A pattern that matches a batch's first id selects all its tasks."""
@@ -114,7 +118,7 @@ class Sweeper:
     async def _list_task_support(self, call: ListTaskSupport) -> list[TaskSupport]:
         request = call.order
         only = parse_task_id(request.task or "")
-        batches = list(self._list_batches(call.slots))
+        batches = list(self._list_batches(call.slots, request))
         compared = {parse_companion_name(name) for _, _, name in batches}
         tasks: dict[str, TaskSupport] = {}
         for first, tenant, name in batches:
@@ -194,7 +198,7 @@ class Sweeper:
         """Yield a result for each batch with findings. If the request names tasks, every matching batch has one."""
         rules = self._host.settings.get_all_values(RULES)
         only = parse_task_id(request.task or "")
-        for first, tenant, name in self._list_batches(slots) if rules or request.field else ():
+        for first, tenant, name in self._list_batches(slots, request) if rules or request.field else ():
             await asyncio.sleep(0)
             if request.field and (compared := parse_companion_name(name)):
                 if report := await self._erase_comparisons(first, compared, request):
@@ -224,7 +228,7 @@ class Sweeper:
             if any(counts.values()) or result.problem or request.task:
                 yield result
 
-    def _list_batches(self, slots: list[int]) -> Iterator[tuple[TaskId, str, str | None]]:
+    def _list_batches(self, slots: list[int], request: SweepRequest) -> Iterator[tuple[TaskId, str, str | None]]:
         """Yield the first task of each batch, its tenant and its name."""
         ledgers = self._core.replicator.ledgers
         for slot in ledgers.keys() & slots:
@@ -232,7 +236,17 @@ class Sweeper:
             owners |= {
                 batch: (entry.tenant, entry.name) for batch, entry in ledgers[slot].batches.items() if entry.parts
             }
-            yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in owners.items())
+            for batch, (tenant, name) in owners.items():
+                first = TaskId(slot, batch, 0)
+                if not (tenant == request.tenant and self._is_older(first, request.tenant_epoch)):
+                    yield first, tenant, name
+
+    def _is_older(self, task: TaskId, epoch: int) -> bool:
+        if not epoch:
+            return False
+        ledger = self._compactor.read_archived(task.slot, task.batch) or self._core.replicator.ensure_ledger(task.slot)
+        entry = ledger.batches.get(task.batch)
+        return entry is not None and entry.created_ms < epoch
 
     def _open_task_readers(self, first: TaskId, request: SweepRequest, *, plain: bool = True) -> list[TaskReader]:
         """Open the tasks of a batch that the request selects. `plain`: also tasks that ended without incident."""
@@ -310,6 +324,10 @@ class Sweeper:
 
     async def _erase_records(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
+            return
+        if self._is_older(reader.id, self._host.settings.get_tenant_epoch(reader.group.tenant)):
+            # The job would get the folder and the secrets of the next tenant of that name.
+            _add_problem(result, f"its tenant was deleted, so its sinks were not searched; {ERASE_REMEDY}")
             return
         runs = set(reader.facts.runs)
         running = reader.get_state()[0] == "running"

@@ -306,7 +306,7 @@ class SecretDistribution:
     async def delete_orphaned_versions(self, epochs: Mapping[str, int]) -> None:
         """Mark the versions of deleted tenants as deleted. The next tenant's versions have later times, and stay."""
         deletions = [
-            msgspec.structs.replace(version, at_ms=version.at_ms + 1, deleted=True, connection=None)
+            msgspec.structs.replace(version, at_ms=version.at_ms + 1, deleted=True, nodes=(), connection=None)
             for version in self.catalog.list_versions()
             if not version.deleted and version.tenant_epoch < epochs.get(parse_secret_owner(version.name), 0)
         ]

@@ -297,7 +297,7 @@ class TaskReads:
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
         group = self._store.open_possibly_deleted_task(call.id).group
-        if group.tenant != call.tenant or group.created_ms < self._host.settings.get_tenant_epoch(call.tenant):
+        if group.tenant != call.tenant or self._store.is_of_deleted_tenant(group):
             raise build_not_found(f"there is no task {call.id}")
 
     @handles

@@ -15,6 +15,7 @@ from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
+from state.entries import TaskGroup
 
 
 class TaskStore:
@@ -45,6 +46,9 @@ class TaskStore:
     def read_creation_time(self, tenant: str) -> int:
         """Return now in Unix milliseconds. Even with a slow clock, a new task is not older than its tenant's epoch."""
         return max(read_wall_ms(), self._settings.get_tenant_epoch(tenant))
+
+    def is_of_deleted_tenant(self, group: TaskGroup) -> bool:
+        return group.created_ms < self._settings.get_tenant_epoch(group.tenant)
 
     async def delete_orphaned_tasks(self, epochs: Mapping[str, int]) -> None:
         """Delete the tasks on this node that are older than the epoch of their tenant. Raises Refused."""

@@ -348,6 +348,8 @@ class TaskCreator:
             ledger = self._core.replicator.ensure_ledger(slot)
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.parts:
+                if self._store.is_of_deleted_tenant(entry):
+                    raise _build_predecessor_error(submission)
                 commands = self._plan_resubmit(entry, submission, call)
                 revived = revived or Undelete() in commands
                 facts += self._store.build_facts(TaskId(slot, submission.batch, 0), commands, call.key)
@@ -474,6 +476,14 @@ def _refuse_conflict(submission: Submission) -> Refused:
         return _build_key_reused_error()
     detail = f"task {submission.name} was submitted with another spec at the same time; read it, and change it with PUT"
     return build_refusal(409, "other-spec", detail)
+
+
+def _build_predecessor_error(submission: Submission) -> Refused:
+    """Refuse the id of a deleted tenant's task. The new task would inherit its runs, and then be deleted as it was."""
+    if submission.name is None:
+        return _build_key_reused_error()
+    detail = f"a deleted tenant of the same name had a task {submission.name}, which the mesh has not forgotten yet"
+    return build_refusal(409, "name-taken", f"{detail}; give the task or the tenant another name")
 
 
 def _build_key_reused_error() -> Refused:

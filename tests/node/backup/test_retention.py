@@ -14,6 +14,8 @@ from collect_node import AsyncClient
 from node.app import NodeApp
 from node.calls import SubmitTaskFile
 from node.cli.failures import FAILED, PARTLY, USAGE
+from node.services.retention.service import RetentionService
+from plugins.files.writing.commits import OWNER_FILE
 from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
 from tests.node.transport.kit import wait_until
@@ -249,6 +251,28 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
             assert [line.finding async for line in client.verify_data(deep=True) if line.finding] == []
     finally:
         await app.stop()
+
+
+@pytest.mark.parametrize("remedy", ["sweep", "rule"])
+async def test_the_warning_about_a_failed_sweep_ends_with_its_cause(tmp_path: Path, remedy: str) -> None:
+    with closing(RunningNode(tmp_path)) as node:
+        node.run(wait_until_ready(node.app))
+        (service,) = (service for service in node.app.host.services if isinstance(service, RetentionService))
+        async with AsyncClient([node.url]) as client:
+            await wait_for_task(client, (await client.submit_task(make_task(node.root, "out"))).id)
+            await client.change_settings({"retention.default": {"records": "1d", "field": "at"}})
+            owner = node.root / "out" / OWNER_FILE
+            intact = owner.read_bytes()
+            owner.write_text(json.dumps(json.loads(intact) | {"version": 999}))
+            node.run(service.sweep_own_slots())
+            await client.request("POST", "/v1/retention", list, body=b"{}")
+            assert list(service.list_warnings())
+            if remedy == "sweep":
+                owner.write_bytes(intact)
+                await client.request("POST", "/v1/retention", list, body=b"{}")
+            else:
+                await client.change_settings({"retention.default": None})
+            assert not list(service.list_warnings())
 
 
 def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> None:

@@ -6,6 +6,7 @@ Everything of the deleted tenant has the word `former` in its name or content.
 import inspect
 import re
 import shutil
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,19 +16,19 @@ from aiohttp import ClientSession
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.schema.cluster import MeshOverview
 from node.execution.host.plugin_calls import ReadCache, WriteCache
 from node.service import Service
 from node.services.catalog import SERVICES
 from node.services.tenants.deletion import _retire_folder
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
+from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant, make_copy_spec
 from tests.node.services.tenants.test_routes import make_example_path
 from tests.node.transport.kit import wait_until
 
 KEEPS_NOTHING = {
     "AuditService": "it hides entries from before the epoch",
-    "ClusterService": "it shows the counters of other services",
     "ConnectorService": "connectors belong to the mesh",
     "LockService": "the epoch is in the name of a lock",
     "MetricsService": "it shows the counters of other services",
@@ -90,7 +91,7 @@ async def fill_tenant(node: RunningNode, owner: AsyncClient) -> str:
     (node.root / "tenants/acme/former.csv").write_text("id\n1\n")
     node.run(node.app.driver.rpc.call_local(WriteCache("acme", "former", False, {"key": b"former"}, 3600)))
     async with AsyncClient([node.url], token) as former:
-        await former.store_secret("acme.former", "its value")
+        await former.store_secret("acme.former", "its value", nodes=[node.app.host.config.node.name])
         await former.acquire_lock("x", ttl=3600, holder="former")
         await former.request("PUT", "/v1/connections/former", dict, body=encode({"url": "https://example.org"}))
         await former.request("POST", "/v1/sites", dict, body=encode({"name": "former", "urls": ["https://a.test"]}))
@@ -141,6 +142,9 @@ async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
             assert (await current.get_tenant("acme")).used["records_per_day"] == 0
             with pytest.raises(ProblemError, match="was revoked"):
                 await revoked.get_tenant("acme")
+            await current.store_secret("acme.former", "a new value")
+            assert [secret.limited_to for secret in await current.list_secrets()] == [[]]
+            await current.delete_secret("acme.former")
         values = {key: last.edits[key].value for key, last in node.app.host.settings.current.items()}
         assert [key for key in SETTINGS if values[key] != b"null"] == []
         assert values["tenants.partner"] == b"{}"
@@ -148,6 +152,39 @@ async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
         assert not node.app.host.secrets.list_names()
     assert list_former_files(tmp_path) == [".deleted"]
     assert (tmp_path / "tenants/acme").is_dir()
+
+
+async def test_a_new_tenant_reaches_neither_the_tasks_nor_the_counts_of_the_former(tmp_path: Path) -> None:
+    with closing(RunningNode(tmp_path)) as node:
+        node.run(wait_until_ready(node.app))
+        services: dict[str, Any] = {type(service).__name__: service for service in node.app.host.services}
+        task = make_copy_spec("in.jsonl", name="former")
+
+        async def take_samples() -> None:
+            services["ThroughputService"].record_counts(time.time() - 60)
+            services["ClusterService"]._tenants.record_sample()
+
+        async with AsyncClient([node.url]) as owner:
+            async with AsyncClient([node.url], await create_tenant(owner, "acme")) as former:
+                (node.root / "tenants/acme/in.jsonl").write_text('{"who": "ann"}\n')
+                await wait_for_task(former, (await former.submit_task(task)).id)
+                await former.delete_task("former")
+            node.run(take_samples())
+            await delete_tenant(node, owner)
+            async with AsyncClient([node.url], await create_tenant(owner, "acme")) as current:
+                node.run(take_samples())
+                assert not any((await current.request("GET", "/v1/overview", MeshOverview)).history)
+                assert (await owner.request("GET", "/v1/overview", MeshOverview)).records_per_s >= 0
+                rings = services["ThroughputService"]._rings.values()
+                assert min(count for ring in rings for sums in ring.sums.values() for count in sums) >= 0
+                assert max(sums[0] for ring in rings for sums in ring.sums.values()) == 1
+
+                assert await current.erase_records("who", ["ann"], task="*", yes=True) == []
+                (report,) = await owner.erase_records("who", ["ann"], yes=True)
+                assert "its tenant was deleted" in str(report.problem)
+
+                with pytest.raises(ProblemError, match="deleted tenant"):
+                    await current.submit_task({**YEARLY_TASK, "name": "former"})
 
 
 async def test_a_node_that_was_away_brings_nothing_back(tmp_path: Path) -> None:
