@@ -42,12 +42,18 @@ class Metrics(Protocol):
 
 
 class RaiseAlert(Protocol):
-    """Alerts the operators while the run continues. The alert is resolved an hour after the last call."""
+    """Alerts the operators while the run continues. The alert is resolved an hour after the last call.
 
-    async def __call__(self, text: str, *, critical: bool = False) -> None: ...
+    `recurring`: each run raises it while its cause lasts, so it ends when a later run succeeds without it.
+    `resolved`: the cause is gone, so end the alert with this text now.
+    """
+
+    async def __call__(
+        self, text: str, *, critical: bool = False, recurring: bool = False, resolved: bool = False
+    ) -> None: ...
 
 
-async def _ignore_alert(text: str, *, critical: bool = False) -> None:
+async def _ignore_alert(text: str, **_: bool) -> None:
     """Do nothing: only a node has alert receivers."""
 
 

@@ -64,6 +64,7 @@ class Session:
         self._interrupting = threading.Lock()
         """Keeps an interrupt from reaching the statement of the next turn."""
         self._savepoints: list[int] = []
+        self._open_alerts: set[str] = set()
         self._has_failed = self._needs_reset = self._is_closed = False
 
     async def begin(self) -> None:
@@ -154,17 +155,22 @@ class Session:
         holder = alerted = ""
         while True:
             try:
-                return await self._run_in_thread(operation)
+                result = await self._run_in_thread(operation)
             except FileLocked as locked:
                 since = since if str(locked) == holder else time.monotonic()
                 holder = str(locked)
+            else:
+                while self._open_alerts and self._settings.alert:
+                    await self._settings.alert(self._open_alerts.pop(), resolved=True)
+                return result
             text = (
                 f"waiting for {self._label}: {holder} has it open, and DuckDB lets only one program use a file while "
                 "it is written. Close it there; nothing is lost meanwhile"
             )
             if time.monotonic() - since > ALERT_AFTER and alerted != holder and self._settings.alert:
                 alerted = holder
-                await self._settings.alert(text)
+                self._open_alerts.add(text)
+                await self._settings.alert(text, recurring=True)
             if time.monotonic() - began > BUSY_TIMEOUT:
                 raise build_lock_wait_error(text)
 

@@ -347,10 +347,13 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """A standby completes a slot when the primary logs its open transactions, which an idle one never does."""
         await asyncio.wait([creation], timeout=SLOT_NOTICE_SECONDS)
         if not creation.done() and await db.is_standby():
-            await self.context.alert(
+            text = (
                 f"{db.label}: the standby cannot create the replication slot until the open transactions of the "
                 "primary have ended; if the primary is idle, run `SELECT pg_log_standby_snapshot()` there"
             )
+            await self.context.alert(text)
+            await creation
+            await self.context.alert(text, resolved=True)
 
     async def _find_gap(
         self, db: Database, position: ChangePosition, origin: dict[str, Any], end: int, *, exact: bool
@@ -773,6 +776,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     async def _report_held_log(self, db: Database) -> None:
         reason = await explain_held_log(db, self._slot.name)
+        if self._held_log and reason != self._held_log:
+            await self.context.alert(f"{db.label}: {self._held_log}", resolved=True)
         if reason and reason != self._held_log:
             await self.context.alert(f"{db.label}: {reason}")
         self._held_log = reason

@@ -84,7 +84,7 @@ class CrawlReview:
         return [key for key in self._vanished if key not in uncertain] if self._options.report_deleted else []
 
     async def _refuse_result(self, problem: str, code: str) -> NoReturn:
-        await self._context.alert(problem)
+        await self._context.alert(problem, recurring=True)
         raise Permanent(problem, code=code)
 
     def _find_broken_items(self) -> str:

@@ -77,7 +77,9 @@ class AlertCollector(Service):
 
     @handles
     async def _keep_alert(self, call: RaiseAlert) -> None:
-        if not call.text.startswith("waiting for "):
+        if call.end == "now":
+            self.texts = [text for text in self.texts if text != call.text]
+        elif not call.text.startswith("waiting for "):
             self.texts.append(call.text)
         elif call.text != self._awaited:
             self._awaited = call.text

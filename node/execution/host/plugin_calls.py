@@ -5,7 +5,7 @@ Also has the cache and the settings as a plugin sees them, which are thin wrappe
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -123,6 +123,12 @@ class StoreDeadLetters(Call[None], name="letters.store"):
     is_late: bool = False
 
 
+AlertEnd = Literal["timeout", "next-run", "acceptance", "now"]
+"""What ends an alert before its time is up: nothing, a later run that succeeds without raising it, or the acceptance of
+all held-back tables and columns. "now" ends the alert with the same text.
+"""
+
+
 class RaiseAlert(Call[None], name="alert-raise"):
     """Raise an alert about a task. `task`: its id."""
 
@@ -131,6 +137,7 @@ class RaiseAlert(Call[None], name="alert-raise"):
     name: str | None
     text: str
     critical: bool
+    end: AlertEnd = "timeout"
 
 
 class ReplaceSecret(Call[None], name="secret-replace"):

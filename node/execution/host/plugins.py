@@ -60,6 +60,7 @@ from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.grants import Grant, Grants
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_calls import (
+    AlertEnd,
     CheckRunReading,
     PluginSettings,
     RaiseAlert,
@@ -274,7 +275,7 @@ class JobPlugins:
     async def raise_held_alerts(self) -> None:
         """Alert about the tables and columns that were held back since the last call."""
         for text in self.binder.take_alerts():
-            await self.raise_alert(text)
+            await self._send_alert(text, "acceptance")
 
     def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
         """See `NameBinder.list_hidden_fields`."""
@@ -941,11 +942,19 @@ class JobPlugins:
         quotas = (policy.storage, policy.bytes_per_day)
         return min((quota for quota in quotas if quota is not None), default=None)
 
-    async def raise_alert(self, text: str, *, critical: bool = False) -> None:
+    async def raise_alert(
+        self, text: str, *, critical: bool = False, recurring: bool = False, resolved: bool = False
+    ) -> None:
+        """See `PluginContext.alert`."""
+        end: AlertEnd = "next-run" if recurring else "timeout"
+        await self._send_alert(text, "now" if resolved else end, critical=critical)
+
+    async def _send_alert(self, text: str, end: AlertEnd, *, critical: bool = False) -> None:
         if self._host.ask is not None:
             masked = replace_surrogates(mask_secrets(text, self.secret_values))
-            self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
-            await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical))
+            if end != "now":
+                self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
+            await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical, end))
 
     def _describe_holder(self) -> str:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")

@@ -10,9 +10,10 @@ from collect_node.schema.alerts import AlertExample
 from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.change_view import CHECKPOINT_SECONDS, find_change_position, is_cancelled
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.task import LiveTask
 from node.error_summary import normalize_error
-from node.execution.host.plugin_calls import RaiseAlert
+from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -38,6 +39,7 @@ class RaisedAlert(NamedTuple):
     table: str | None
     boottime: float
     wall_ms: int
+    end: AlertEnd = "timeout"
 
 
 class PluginAlerts:
@@ -54,9 +56,9 @@ class PluginAlerts:
         """Pass a plugin's alert to the steward, or else keep it here. A trial is not a task, so it raises no alert."""
         if (task := parse_task_id(call.task)) is None:
             return
-        if call.tenant == UPSTREAM:
+        if call.tenant == UPSTREAM and call.end != "now":
             await self._host.rpc.call_local(NoteAssignedAlert(call.task))
-        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical)
+        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical, call.end)
         steward = self._host.core.find_steward(task.slot) or self._host.core.me
         try:
             await self._host.rpc.call_node(steward, alert, timeout=1.0)
@@ -73,7 +75,8 @@ class PluginAlerts:
         table = parse_stop_alert(call.text)
         key = (task, cause if table is None else f"table {table}")  # the cause omits the digits in a name
         entries.pop(key, None)
-        entries[key] = RaisedAlert(symptom, table, read_boottime(), read_wall_ms())
+        if call.end != "now":
+            entries[key] = RaisedAlert(symptom, table, read_boottime(), read_wall_ms(), call.end)
         if len(entries) > MAX_SYMPTOMS:
             del entries[next(iter(entries))]
 
@@ -82,25 +85,47 @@ class PluginAlerts:
 
     def list_symptoms(self) -> Iterator[Symptom]:
         oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
-        read_checkpoint = cache(self._read_checkpoint)
+        open_task = cache(self._open_task)
+        read_checkpoint = cache(lambda task_id: _read_checkpoint(open_task(task_id)))
         for entries in self._by_tenant.values():
             symptoms = {}
             for key, alert in list(entries.items()):
-                is_stopped = None if alert.table is None else is_table_stopped(alert, read_checkpoint(key[0]))
-                if is_stopped or (is_stopped is None and alert.boottime > oldest):
-                    symptoms[key[0], alert.symptom.cause] = alert.symptom
-                elif is_stopped is False:
+                if alert.table is None and alert.boottime <= oldest:
                     del entries[key]
+                    continue
+                task = open_task(key[0])
+                is_stopped = None if alert.table is None else is_table_stopped(alert, read_checkpoint(key[0]))
+                if is_stopped is False or (task is not None and _is_cause_gone(alert, task)):
+                    del entries[key]
+                elif is_stopped or alert.boottime > oldest:
+                    symptoms[key[0], alert.symptom.cause] = alert.symptom
             yield from symptoms.values()
 
-    def _read_checkpoint(self, task_id: str) -> ChangePosition | None:
-        """Return the last checkpoint of a task, unless it is paused. A deleted or cancelled task has no tables."""
+    def _open_task(self, task_id: str) -> LiveTask | None:
         parsed = parse_task_id(task_id)
-        if parsed is None or (task := self._find_task(parsed)) is None:
-            return None
-        if task.desired.deleted or is_cancelled(task):
-            return ChangePosition(log=None, at=math.inf)
-        return None if task.desired.paused else find_change_position(task)
+        return None if parsed is None else self._find_task(parsed)
+
+
+def _read_checkpoint(task: LiveTask | None) -> ChangePosition | None:
+    """Return the last checkpoint of a task, unless it is paused. A cancelled task has no tables."""
+    if task is None:
+        return None
+    if is_cancelled(task):
+        return ChangePosition(log=None, at=math.inf)
+    return None if task.desired.paused else find_change_position(task)
+
+
+def _is_cause_gone(alert: RaisedAlert, task: LiveTask) -> bool:
+    """Check whether the task was deleted, or has met the condition of `alert.end`."""
+    if task.desired.deleted:
+        return True
+    if alert.end == "next-run":
+        last = task.find_last_load()
+        return last is not None and last.state == "succeeded" and last.started_ms > alert.wall_ms
+    if alert.end == "acceptance":  # until its run has reported, the steward does not know what that holds back
+        starts = (fact.started_ms for run in task.facts.runs.values() for fact in run.facts.values())
+        return max(starts, default=0) > alert.wall_ms and not collect_bound_names(task).held_back
+    return False
 
 
 def is_table_stopped(alert: RaisedAlert, checkpoint: ChangePosition | None) -> bool | None:

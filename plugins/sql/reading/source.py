@@ -361,7 +361,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         if safe == since.value and ordering.build_cursor_filter(safe)(top):
             await self.context.alert(
                 f"{db.label}: new rows are not collected until open transactions end (process ids: "
-                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"
+                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
+                recurring=True,
             )
         return UpperBound(safe, max_time)
 

@@ -155,6 +155,7 @@ async def test_a_writer_waits_for_an_analyst(db: Loader, tmp_path: Path, monkeyp
             await asyncio.sleep(0.01)
         assert f"PID {pid}" in db.told[0]
     await loading
+    assert f"resolved: {db.told[0]}" in db.told
     await idle.shutdown()
     assert db.run_sql("FROM t") == [(2,)]
 

@@ -16,7 +16,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin import PluginContext
-from collect_node.schema.alerts import Alert, AlertSetup, Silence
+from collect_node.schema.alerts import Alert, AlertSetup, AlertStatus, Silence
 from node.cli.app import run_command
 from node.execution.host.secrets import Secrets
 from node.service import Service
@@ -30,8 +30,10 @@ from plugins.registry import Registry
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
 from tests.reference import ROOT
+from tests.scenarios.mesh import wait_until
 
 WARNINGS: list[str] = []
+TROUBLES: dict[str, dict[str, bool]] = {}
 
 
 class WarningService(Service):
@@ -45,10 +47,18 @@ class AlertingSource(BenchSource):
         await context.alert(f"the key expires in {context.options.records} days", critical=True)
 
 
+class TroubledSource(BenchSource):
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        for text, keywords in TROUBLES.items():
+            await context.alert(text, **keywords)
+
+
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry = Registry.from_entry_points()
     registry.add("source", "grumbler", AlertingSource)
+    registry.add("source", "troubled", TroubledSource)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Registry, "from_entry_points", lambda: registry)
         new_node = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, WarningService))
@@ -267,6 +277,45 @@ async def test_the_alerts_of_a_plugin_are_grouped(client: AsyncClient, inbox: We
     alert = await wait_for_alert(client, "2 tasks: the key expires")
     assert (alert.rule, alert.severity, alert.examples[0].name) == ("plugin", "critical", "key-3")
     await inbox.wait_for_message("the key expires")
+
+
+async def wait_for_plugin_alerts(client: AsyncClient, task: str, *texts: str) -> None:
+    """Wait until the open alerts that plugins have raised about a task begin with these texts."""
+
+    async def has_these_alerts() -> bool:
+        alerts = await client.request("GET", "/v1/alerts", list[AlertStatus])
+        raised = (alert for alert in alerts if (alert.rule, alert.state) == ("plugin", "firing"))
+        open_texts = sorted(example.text for alert in raised for example in alert.examples if example.name == task)
+        return len(open_texts) == len(texts) and all(map(str.startswith, open_texts, texts))
+
+    await wait_until(has_these_alerts, f"the alerts {texts}", 120, 0.1)
+
+
+@pytest.mark.usefixtures("inbox")
+async def test_the_alert_of_a_plugin_ends_with_its_cause(client: AsyncClient) -> None:
+    TROUBLES.update({"a lock": {}, "lost rows": {}, "open transactions": {"recurring": True}})
+    await wait_for_task(client, (await client.submit_task(make_task("woes", 0, source={"plugin": "troubled"}))).id)
+    await wait_for_plugin_alerts(client, "woes", "a lock", "lost rows", "open transactions")
+    TROUBLES.clear()
+    TROUBLES["a lock"] = {"resolved": True}
+    assert await run_cli("run woes --wait") == 0
+    await wait_for_plugin_alerts(client, "woes", "lost rows")
+    await client.delete_task("woes")
+    await wait_for_plugin_alerts(client, "woes")
+
+
+@pytest.mark.usefixtures("inbox")
+async def test_the_alert_about_a_new_column_ends_when_it_is_accepted(node: RunningNode, client: AsyncClient) -> None:
+    (node.root / "people.csv").write_text("id,email\n1,a\n")
+    source, sink = {"plugin": "csv", "path": "people.csv"}, {"plugin": "jsonl", "path": "people"}
+    task = make_task("people", 0, source=source, sink=sink, transform=[{"plugin": "fields", "drop": ["email"]}])
+    await wait_for_task(client, (await client.submit_task(task)).id)
+    (node.root / "people.csv").write_text("id,email,phone\n1,a,b\n")
+    for _ in range(2):
+        await run_cli("run people --wait")
+        await wait_for_plugin_alerts(client, "people", "new columns")
+    assert await run_cli("run people --accept-new --wait") == 0
+    await wait_for_plugin_alerts(client, "people")
 
 
 async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ class IncrementalTask:
         self.notes: dict[str, Any] = {}
         self.alerts: list[str] = []
 
-    async def _record_alert(self, text: str, *, critical: bool = False) -> None:
+    async def _record_alert(self, text: str, **_: bool) -> None:
         self.alerts.append(text)
 
     async def collect(self, *between: str) -> list[int]:
