@@ -27,6 +27,7 @@ from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from node.systems import load_systems
+from plugins.credential_names import is_credential, is_http_credential
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
@@ -46,12 +47,6 @@ _OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {
 _FORBIDDEN_IN_TASK = ("password", "tls", "auth", *STORE_OPTIONS.values())
 _STORE_PASSWORDS = {"s3": "secret_key", "gcs": "service_account_key", "sftp": "password"}
 """The option of a store that takes the password of a connection. For Azure, its form decides."""
-_CREDENTIAL = re.compile(
-    r"key|.*(api|access|secret|private|subscription|app|client|auth|account)[-_.]?key|.*(token|secret|password|passwd)"
-    r"|passphrase|connection_string"
-    r"|(.*[-_.])?(auth|authorization|authentication|pass|pwd|cookie|sig|signature)",
-    re.IGNORECASE,
-)
 _RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
 """A parameter with such a value is probably a key, whatever its name."""
 _PUBLIC_HEADER = re.compile(r"accept.*|content-type|user-agent|prefer|.*version", re.IGNORECASE)
@@ -129,7 +124,7 @@ def _check_granted_credentials(connection: Connection) -> None:
         raise InvalidOption("credentials", "have no effect on a database that is a file", remedy="remove them")
     store = spec.options.get(get_store_option(spec.url), {})
     headers = map(str.lower, spec.options.get("headers", {}))
-    if spec.password or any(map(_CREDENTIAL.fullmatch, store)) or "authorization" in headers or "auth" in spec.options:
+    if spec.password or any(map(is_credential, store)) or "authorization" in headers or "auth" in spec.options:
         raise InvalidOption("credentials", "cannot be used with a password, a key or auth", remedy="give only one")
 
 
@@ -323,7 +318,7 @@ def _hash_place(spec: ConnectionSpec) -> str:
         if parts.scheme in STORE_OPTIONS
         else "",
         path,
-        urlencode([pair for pair in selectors if not _CREDENTIAL.fullmatch(pair[0])]),
+        urlencode([pair for pair in selectors if not is_http_credential(pair[0])]),
         spec.ssh and (spec.ssh.host, spec.ssh.port),
     ]
     return hashlib.blake2b(msgspec.json.encode(place), digest_size=4).hexdigest()
@@ -380,7 +375,7 @@ def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: Connecti
         f"{option}.{name}"
         for option, table in wanted.items()
         for name in (table if isinstance(table, dict) else ())
-        if name not in new.options.get(option, {}) and not (patch.password and _CREDENTIAL.fullmatch(name))
+        if name not in new.options.get(option, {}) and not (patch.password and is_http_credential(name))
     ]
 
 
@@ -546,7 +541,7 @@ def _check_request(request: PluginTable) -> None:
     remedy = "remove it, and set it on the connection"
     headers = request.get("headers")
     for name in headers if isinstance(headers, dict) else ():
-        if _CREDENTIAL.fullmatch(name) and not name.lower().startswith("idempotency"):
+        if is_http_credential(name):
             raise InvalidOption("headers", f"have the credential {name[:64]}", remedy=remedy)
     for option in ("url", "params", "headers", "body"):
         text = msgspec.json.encode(request.get(option))
@@ -631,9 +626,9 @@ def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callabl
     if not isinstance(value, str) or not value or "{token}" in value:
         return value
     in_header = path[-2:-1] == ("headers",)
-    is_credential = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else _CREDENTIAL.fullmatch(path[-1])
+    is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else is_http_credential(path[-1])
     is_random = path[0] == "params" and _RANDOM_TEXT.fullmatch(value)
-    return {"secret": name_secret(value)} if is_credential or is_random else value
+    return {"secret": name_secret(value)} if is_hidden or is_random else value
 
 
 def iter_credential_forms(value: str) -> Iterator[str]:

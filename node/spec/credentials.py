@@ -7,13 +7,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
+from plugins.credential_names import is_credential, is_http_credential
 
-_NAME = re.compile(
-    r"(.*[-_])?(authorization|cookie|api[-_]?key|token|secret|password|passwd|pwd|signature|credential|jwt)|key|sig"
-    r"|(.*[-_])?(access|account|api|app|auth|bearer|client|consumer|private|refresh|secret|session|subscription)"
-    r"[-_]?(key|secret|token)",
-    re.IGNORECASE,
-)
 MIN_KEY_LENGTH = 16
 """Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
 _URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
@@ -26,11 +21,6 @@ _SIGN_IN_URLS = {
     "login/url": 'send it as {secret = "NAME"} in fields of login, or in headers',
 }
 """The path of an option -> where its credential belongs."""
-
-
-def is_credential(name: str) -> bool:
-    """Check whether a header or parameter of this name usually holds a credential."""
-    return _NAME.fullmatch(name) is not None
 
 
 def list_credential_warnings(spec: TaskSpec) -> list[str]:
@@ -54,7 +44,7 @@ def list_url_credentials(url: object) -> list[str]:
     if not (isinstance(url, str) and url.lower().startswith(("http://", "https://"))):
         return []
     query = parse_qsl(url.partition("?")[2].partition("#")[0])
-    return [name[:64] for name, value in query if is_credential(name) and _is_literal_text(value)]
+    return [name[:64] for name, value in query if is_http_credential(name) and _is_literal_text(value)]
 
 
 def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
@@ -88,7 +78,7 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
     for index, url in enumerate(urls):
         for name, value in parse_qsl(str(url).partition("?")[2].partition("#")[0]):
             is_word = name.lower() == "key" and len(value) < MIN_KEY_LENGTH
-            if is_credential(name) and not is_word:
+            if is_http_credential(name) and not is_word:
                 remedy = 'remove it, and send it as headers = {Authorization = {secret = "NAME"}}, or use login'
                 problems.add(f"{pointer}/urls/{index}", f"has the credential {name[:64]} in clear text", remedy=remedy)
 
@@ -96,10 +86,9 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     """Yield the location of each credential, and what to write instead."""
     if isinstance(value, dict):
-        sensitive = location.endswith((".headers", ".params", ".config", "steps.env"))
         for key, inner in value.items():
             field_path = f"{location}.{key}"
-            if sensitive and is_credential(key) and _is_literal_text(inner):
+            if _holds_credential(location, key) and _is_literal_text(inner):
                 yield field_path, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _find_credentials(inner, field_path)
@@ -108,6 +97,14 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
             yield from _find_credentials(inner, location)
     elif isinstance(value, str) and "://" in value:
         yield from _find_url_credentials(value, location)
+
+
+def _holds_credential(location: str, name: str) -> bool:
+    """Check a name in one of the tables in which the user chooses the names."""
+    if location.endswith((".headers", ".params")):
+        return is_http_credential(name)
+    is_free = location.endswith((".auth.body", ".login.fields", "steps.env")) or ".config." in f"{location}."
+    return is_free and is_credential(name)
 
 
 def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:
@@ -119,7 +116,7 @@ def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:
     if ":" in parts.netloc.rpartition("@")[0]:
         yield location, 'password = {secret = "NAME"}'
     for name, value in query:
-        if is_credential(name) and _is_literal_text(value):
+        if is_http_credential(name) and _is_literal_text(value):
             yield location, '{secret = "NAME"} in params or headers'
 
 

@@ -11,12 +11,14 @@ from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
+from plugins.credential_names import is_http_credential
 
 MASK = "***"
 MAX_SHOWN_LENGTH = 200
 """Characters of a wrong value that an error repeats."""
 
 _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
+_PARAMETER = re.compile(r"(?<=[?&;])([\w.$-]{1,64})=[^&;#\s]+")
 
 
 class InvalidSpec(Exception):
@@ -33,11 +35,15 @@ def find_closest_word(word: str, words: Iterable[str]) -> str | None:
 
 
 def redact_value(value: Any) -> Any:
-    """Prepare a value for an error message: shorten it, and mask the user and password of a URL."""
+    """Prepare a value for an error message: shorten it, and mask the credentials in a URL."""
     if isinstance(value, str):
-        masked = _USERINFO.sub(MASK, value)
+        masked = _PARAMETER.sub(_mask_parameter, _USERINFO.sub(MASK, value)) if "://" in value else value
         return masked if len(masked) <= MAX_SHOWN_LENGTH else masked[:MAX_SHOWN_LENGTH] + "…"
     return value if isinstance(value, int | float) else None
+
+
+def _mask_parameter(match: re.Match[str]) -> str:
+    return f"{match[1]}={MASK}" if is_http_credential(match[1]) else match[0]
 
 
 def escape_pointer(token: str) -> str:

@@ -19,8 +19,8 @@ from node.cli.tasks.trial import check_local_task, open_job
 from node.config.config import Config
 from node.execution.jobs.trial import Sample, build_trial_job
 from node.spec.connector_config import get_part, list_choices, list_required, list_types, parse_manifest_options
-from node.spec.credentials import is_credential
 from node.spec.toml import format_task_file
+from plugins.credential_names import is_credential
 
 MAX_DEPTH = 4
 """Levels of nested options that are shown."""
@@ -74,7 +74,8 @@ def _list_options(schema: Any) -> dict[str, Any]:
 
 def _is_secret(name: str, schema: Any) -> bool:
     marked = any(get_part(schema, key, bool) for key in ("secret", "airbyte_secret", "writeOnly"))
-    return marked or (name != "key" and is_credential(name) and set(list_types(schema)) <= {"string", "null"})
+    is_text = set(list_types(schema)) <= {"string", "null"} and not get_part(schema, "oneOf", list)
+    return marked or (is_credential(name) and is_text)
 
 
 def _summarize_option(schema: Any) -> str:

@@ -30,11 +30,11 @@ from node.cli.passwords import complete_connection
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
-from node.spec.credentials import is_credential
 from node.spec.streams import is_stream_pattern, matches_stream, name_stream_folder
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
+from plugins.credential_names import is_credential, is_http_credential, may_be_credential
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
@@ -371,7 +371,7 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     if table["plugin"] in ("http", *FILE_PLUGINS) and str(table.get(option)).startswith(("http://", "https://")):
         url = urlsplit(table[option])
         pairs = parse_qsl(url.query, keep_blank_values=True)
-        if hidden := {name: value for name, value in pairs if is_credential(name)}:
+        if hidden := {name: value for name, value in pairs if is_http_credential(name)}:
             table[option] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
             table["params"] = table.get("params", {}) | hidden
     return table
@@ -525,9 +525,8 @@ def apply_setting(task: Table, setting: str) -> None:
     for part in parents:
         if not isinstance(task := task.setdefault(part, {}), dict):
             raise UsageError(f"--set {key}: {part} is not a table")
-    task[last] = (
-        text if is_credential(last) and last != "key" and not text.startswith(("{", '"')) else parse_value(text)
-    )
+    is_text = is_credential(last) and not text.startswith(("{", '"')) and text not in ("true", "false")
+    task[last] = text if is_text else parse_value(text)
 
 
 def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
@@ -536,7 +535,7 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
     if not isinstance(table, dict) or not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
-        if is_credential(key) or re.search(r"(?<!host)[_-]key$|^(connection_string|passphrase)$", key.lower()):
+        if is_http_credential(key) or may_be_credential(key):
             stem = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)

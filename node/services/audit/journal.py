@@ -25,8 +25,8 @@ from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.services.audit.chain import AuditChain, LogTampered
-from node.spec.credentials import is_credential
 from node.spec.problems import MASK, escape_pointer
+from plugins.credential_names import is_http_credential
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -221,6 +221,6 @@ def _mask_value(pointer: str, value: Any) -> Any:
         value = str(value)
     if not isinstance(value, str):
         return value
-    if is_credential(pointer.rpartition("/")[2]):
+    if is_http_credential(pointer.rpartition("/")[2]):
         return MASK
     return (_IN_URL.sub(MASK, value) if "://" in value else value)[:MAX_VALUE_LENGTH]

@@ -9,6 +9,7 @@ import pytest
 from collect_node.plugin import Permanent
 from plugins.structure import pg_dump
 from plugins.structure.plan import PHASES
+from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move, create_owned_database, run_script
 from tests.servers import find_program
@@ -162,6 +163,18 @@ async def test_settings_that_the_application_relies_on_arrive(postgresql: str) -
     await move.build()
     question = "SELECT count(*), current_setting('timezone') AS zone, current_setting('search_path') FROM notes"
     assert sink.fetch_rows(question) == source.fetch_rows(question)
+
+
+async def test_settings_that_may_hold_a_credential_stay_out_of_the_plan(postgresql: str) -> None:
+    source, _, move = await prepare(postgresql, "CREATE TABLE notes (id int)")
+    hidden = dict.fromkeys((*CREDENTIALS, "stripe_key", "secret_key_base"), "hunter2")
+    hidden["dsn"] = "postgresql://me:hunter2@db/shop"
+    settings = hidden | dict.fromkeys(ORDINARY, "plain")
+    change = f"ALTER DATABASE {source.name} SET"
+    source.run(*(f"""{change} "app.{name.replace("-", "_")}" = '{value}'""" for name, value in settings.items()))
+    await move.make_plan()
+    assert "hunter2" not in repr(move.plan)
+    assert sum("may hold a secret" in finding.message for finding in move.plan.findings) == len(hidden)
 
 
 async def test_a_missing_or_old_pg_dump_names_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,8 +2,21 @@
 
 import { ask } from './api.js';
 
-const CREDENTIAL_NAME =
-  /^((.*[-_])?(authorization|cookie|(api|secret|private)[-_]?key|token|secret|passw(or)?d|pwd|signature)|key|sig)$/i;
+const matchWhole = (...parts) => new RegExp(`^(${parts.join('')})$`, 'i');
+
+// The patterns of plugins/credential_names.py. A test keeps them the same.
+const CREDENTIAL = matchWhole(
+  '.*(password|passwd|passphrase|secret|token|credentials?|authorization|jwt|connection[-_.]?string)',
+  '|.*(access|account|api|app|auth|bearer|client|consumer|encryption|license|master|private|refresh|secret|session',
+  '|signing|subscription)[-_.]?key',
+  '|(.*[-_.])?(auth|authentication|cookie|pass|pwd|sas|sig|signature)',
+);
+const ORDINARY = matchWhole(
+  '(.*[-_.$])?(continuation|cursor|delta|idempotency|next|(next|prev|start)?page|pagination|paging|resume|skip|sync)',
+  '[-_.]?token',
+  '|(.*[-_.])?(foreign|host|idempotency|partition|primary|public|routing|sort|unique)[-_.]?key',
+  '|.*[-_.](file|name|path|type)|.*tokenizer',
+);
 
 /** A credential in a task. As JSON, it is the reference `{secret: NAME}`. */
 export class TypedSecret {
@@ -20,7 +33,7 @@ export class TypedSecret {
 }
 
 /** Whether a header, parameter or setting of this name usually holds a credential. */
-export const isCredentialName = (name) => CREDENTIAL_NAME.test(name);
+export const isCredentialName = (name) => /^key$/i.test(name) || (CREDENTIAL.test(name) && !ORDINARY.test(name));
 
 /** Separate the password from a URL. It may contain `@` and `/`, or be the parameter `password`. */
 export function splitPassword(text) {
