@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -20,6 +21,20 @@ def _require_unique_keys(pairs: list[tuple[str, object]]) -> None:
 
 
 _DECODER = json.JSONDecoder(object_pairs_hook=_require_unique_keys, parse_int=len, parse_float=len, strict=False)
+
+
+def _number_earlier_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    later = Counter(key for key, _ in pairs)
+    members = {}
+    for key, value in pairs:
+        later[key] -= 1
+        members[f"{key} (repeated {later[key]})" if later[key] else key] = value
+    return members
+
+
+_RENAMING_DECODER = json.JSONDecoder(
+    object_pairs_hook=_number_earlier_keys, parse_int=msgspec.Raw, parse_float=msgspec.Raw, parse_constant=msgspec.Raw
+)
 
 
 def has_duplicate_keys(text: str) -> bool:
@@ -44,6 +59,14 @@ def count_duplicate_keys(values: Iterable[object]) -> int:
         if "\\u003" not in joined and msgspec.json.encode(msgspec.json.decode(joined)).count(b":") == joined.count(":"):
             return 0
     return sum(map(has_duplicate_keys, texts))
+
+
+def rename_duplicate_keys(text: str) -> str:
+    """Give each member that a later one would replace a key of its own. Other texts are returned as they are."""
+    if has_duplicate_keys(text):
+        with contextlib.suppress(ValueError, RecursionError):
+            return msgspec.json.encode(_RENAMING_DECODER.decode(text)).decode()
+    return text
 
 
 def _iter_texts(values: Iterable[object]) -> Iterator[str]:

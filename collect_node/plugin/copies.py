@@ -79,6 +79,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
         null_text: The format has only text, and writes null as this text. It cannot tell the two apart.
         time_unit: The sink cuts dates with a time to this unit, and tells the user so.
         nulled_values: The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so.
+        binary_json_columns: These columns store JSON parsed, so they keep only the last value of a repeated key.
         repair_obstacle: Why `repair_copy` would refuse, and what to do instead; "" if it would not.
         repeats_rows: Each run appends all rows again, so equal rows are not duplicates. The node sets it.
 
@@ -96,6 +97,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     null_text: str | None = None
     time_unit: TimeUnit = "ns"
     nulled_values: tuple[Literal["zero date", "decimal"], ...] = ()
+    binary_json_columns: tuple[str, ...] = ()
     repair_obstacle: str = ""
     repeats_rows: bool = False
 

@@ -32,7 +32,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
-from plugins.duplicate_keys import count_duplicate_keys
+from plugins.duplicate_keys import count_duplicate_keys, rename_duplicate_keys
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -60,7 +60,8 @@ class FieldComparer:
         holds_json_text: The copy holds a JSON or nested value as its JSON text, in which a string has its quotes.
         is_parsed: The source has text, and the copy the JSON value that it spells. A string there is no object.
         is_dynamic: The copy has a type for each value, and only one kind of null.
-        has_duplicate_keys: A JSON object has repeated a key, and only the last value of that key was compared.
+        drops_duplicate_keys: The copy shows only the last value of a key that a JSON object repeats.
+        has_duplicate_keys: `drops_duplicate_keys` has met such an object, whose earlier values were not compared.
 
     """
 
@@ -74,6 +75,7 @@ class FieldComparer:
     holds_json_text: bool = False
     is_parsed: bool = False
     is_dynamic: bool = False
+    drops_duplicate_keys: bool = False
     has_duplicate_keys: bool = False
 
     def __post_init__(self) -> None:
@@ -138,7 +140,7 @@ class FieldComparer:
             values = [None if type(value) is str and value in self.null_texts else value for value in values]
         others: list[str | None] = [None] * len(values)
         if self._is_text:
-            self._note_duplicate_keys(values if self.is_spelled else _iter_json_texts(values))
+            values = self._keep_duplicate_keys(values)
             texts = [None if value is None else self._spell_value(value, is_source=is_source) for value in values]
             return pa.array(texts, pa.string()), pa.array(others, pa.string())
         if not has_python_form(values, self.type):
@@ -203,14 +205,23 @@ class FieldComparer:
 
     def _normalize_texts(self, texts: pa.Array) -> pa.Array:
         wrap = JsonText if self._is_json and not self.is_spelled else str
-        values = texts.to_pylist()
-        self._note_duplicate_keys(values)
-        return pa.array([text and self._spell_value(wrap(text)) for text in values], pa.string())
+        values = self._keep_duplicate_keys([text and wrap(text) for text in texts.to_pylist()])
+        return pa.array([text and self._spell_value(text) for text in values], pa.string())
 
-    def _note_duplicate_keys(self, texts: Iterable[object]) -> None:
-        """Check texts before they are parsed. Those that are never parsed are equal byte for byte."""
-        if self._is_json and not self.has_duplicate_keys:
-            self.has_duplicate_keys = count_duplicate_keys(texts) > 0
+    def _keep_duplicate_keys(self, values: list[Any]) -> list[Any]:
+        """Prepare texts so that parsing drops no member. Those that are never parsed are equal byte for byte."""
+        if not self._is_json or self.has_duplicate_keys:
+            return values
+        spelled = [value for value in values if type(value) is str] if self.is_spelled else []
+        if not count_duplicate_keys([*spelled, *_iter_json_texts(values)]):
+            return values
+        if self.drops_duplicate_keys:
+            self.has_duplicate_keys = True
+            return values
+        return [
+            rename_duplicate_keys(value) if self.is_spelled and type(value) is str else _rename_json_keys(value)
+            for value in values
+        ]
 
     # ---- comparing
 
@@ -266,8 +277,16 @@ def _iter_json_texts(values: Iterable[object]) -> Iterator[JsonText]:
     for value in values:
         if isinstance(value, JsonText):
             yield value
-        elif isinstance(value, list):  # an array of JSON values
-            yield from (item for item in value if isinstance(item, JsonText))
+        elif isinstance(value, list | dict):
+            yield from _iter_json_texts(value.values() if isinstance(value, dict) else value)
+
+
+def _rename_json_keys(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _rename_json_keys(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [*map(_rename_json_keys, value)]
+    return JsonText(rename_duplicate_keys(value)) if isinstance(value, JsonText) else value
 
 
 def _require_arrow_value(target: Type, value: Any) -> Any:

@@ -33,6 +33,7 @@ class RowLayout:
     def __init__(self, first: Batch, copy: StoredCopy, key: Sequence[str], ignored: Collection[str]) -> None:
         self._copy = copy
         self._fold = str.lower if copy.ignores_case else str
+        self._is_dynamic = not copy.has_columns and copy.null_text is None
         self.substitutes = Counter[str]()
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
@@ -49,7 +50,8 @@ class RowLayout:
             self._build_comparer(name, given.get(field_name), stored.get(field_name))
             for field_name, name in names.items()
         ]
-        self.comparers.append(FieldComparer(OTHER_FIELDS, types.JSON, copy, self.substitutes))
+        others = FieldComparer(OTHER_FIELDS, types.JSON, copy, self.substitutes, drops_duplicate_keys=self._is_dynamic)
+        self.comparers.append(others)
         self._known = names.keys() | self._ignored
         self.key_count = len(key)
         declared = [field for field in first.schema.fields if field.type != types.NULL and not field.inferred]
@@ -86,7 +88,8 @@ class RowLayout:
             is_spelled=copy.null_text is not None or (is_text and not (holds_json_text or is_parsed)),
             holds_json_text=holds_json_text,
             is_parsed=is_parsed,
-            is_dynamic=not copy.has_columns and copy.null_text is None,
+            is_dynamic=self._is_dynamic,
+            drops_duplicate_keys=self._is_dynamic or bool(stored and stored.name in copy.binary_json_columns),
         )
 
     def is_compared(self, name: str) -> bool:

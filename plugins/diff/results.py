@@ -40,7 +40,8 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
         superseded: The earlier versions of rows in a copy that appends. They are not differences either.
         missing_columns: The fields of the source for which the copy has no column. Each is a difference.
         foreign_columns: The columns that only the copy has. They were not compared.
-        duplicate_key_columns: The columns in which a JSON object repeats a key. Only its last value was compared.
+        duplicate_key_columns: A JSON object in these columns repeats a key, and the copy shows only its last value.
+            So `is_equal` says nothing about the earlier values.
         substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
             source it applies to. The copy must have the substitute, which is then not a difference.
 

@@ -220,10 +220,12 @@ class DiffJob:
         _add_counts(result, unlisted)
         _add_uncounted_rows(result, first, unsettled, size)
         result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
-        result.notes += [
-            f"{name or 'a field'}: a JSON object repeats a key, and only the last value of that key was compared"
-            for name in first.duplicate_key_columns
-        ]
+        if first.duplicate_key_columns:
+            columns = ", ".join(name or "a field" for name in first.duplicate_key_columns)
+            result.error = (
+                f"a JSON object in {columns} repeats a key, and the sink shows only its last value; correct the rows "
+                "in the source, or give the sink a column that keeps the text"
+            )
         uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
         result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]
         if first.missing_columns and await checker.lacks_columns():

@@ -77,9 +77,10 @@ class TableCopy(SinkPart):
         key = [column.name for column in await self._find_key_columns()]
         if self.copy.key and not key:
             stored = replace(stored, repair_obstacle=f"table {self.name!r} lacks a column of the key; {refresh}")
+        schema = Schema(tuple(column.field for column in columns.values()))
         return replace(
             stored,
-            schema=Schema(tuple(column.field for column in columns.values())),
+            schema=schema,
             has_columns=True,
             ignores_case=self.db.fold_case("A") == "a",
             seeks=bool(key)
@@ -88,6 +89,7 @@ class TableCopy(SinkPart):
             added_fields=tuple(column.name for folded, column in columns.items() if written and folded not in written),
             is_shared=is_shared,
             nulled_values=() if self.db.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
+            binary_json_columns=tuple(field.name for field in schema.fields if self.db.is_binary_json(field)),
         )
 
     async def was_erased(self) -> bool:

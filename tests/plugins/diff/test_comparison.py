@@ -181,7 +181,7 @@ async def test_a_documented_substitute_is_counted_but_no_difference() -> None:
 
 @pytest.mark.parametrize("key", ["id", "v"])
 @pytest.mark.parametrize("is_arrow", [False, True])
-async def test_a_repeated_json_key_is_named_because_it_is_not_compared(key: str, is_arrow: bool) -> None:
+async def test_a_repeated_json_key_is_named_if_the_copy_cannot_hold_it(key: str, is_arrow: bool) -> None:
     field = Field("v", Type("json"))
     for source, stored, named in [
         ('{"a": 1, "a": 2}', '{"a": 2}', ["v"]),
@@ -189,5 +189,25 @@ async def test_a_repeated_json_key_is_named_because_it_is_not_compared(key: str,
         ('{"a": 2, "b": {"a": 1}}', '{"b":{"a":1},"a":2}', []),
     ]:
         columns = Columns(pa.table({"id": [1], "v": pa.array([stored], pa.json_())}))
-        result = await compare_values(field, JsonText(source), field, columns if is_arrow else JsonText(stored), key)
+        second = columns if is_arrow else JsonText(stored)
+        result = await compare_values(field, JsonText(source), field, second, key, binary_json_columns=("v",))
         assert (result.is_equal, result.duplicate_key_columns) == (True, named)
+
+
+@pytest.mark.parametrize("key", ["id", "v"])
+@pytest.mark.parametrize("kind", ["json", "text"])
+@pytest.mark.parametrize("is_arrow", [False, True])
+async def test_all_values_of_a_repeated_json_key_are_compared(key: str, kind: Any, is_arrow: bool) -> None:
+    source = JsonText('[{"a": 1.50, "b": 0, "a": 2}]')
+    for stored, is_equal in [
+        (str(source), True),
+        ('[{"b":0,"a":1.5,"a":2}]', True),
+        ('[{"b": 0, "a": 2}]', False),
+        ('[{"a": 3, "b": 0, "a": 2}]', False),
+        ('[{"a": 2, "b": 0, "a": 1.50}]', False),
+    ]:
+        value = JsonText(stored) if kind == "json" else stored
+        columns = Columns(pa.table({"id": [1], "v": build_array([value], Type(kind))}))
+        second = columns if is_arrow else value
+        result = await compare_values(Field("v", Type("json")), source, Field("v", Type(kind)), second, key)
+        assert (result.is_equal, result.duplicate_key_columns) == (is_equal, []), stored

@@ -219,6 +219,18 @@ def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_a_copy_that_has_lost_a_value_of_a_repeated_json_key_is_not_equal(postgresql: str) -> None:
+    names = ("binary_copy", "exact_copy", "edited_copy")
+    row = """(id int PRIMARY KEY, body json); INSERT INTO {} VALUES (1, '{{"a": 1, "a": 2}}')"""
+    shop = create_database(postgresql, ";".join(f"CREATE TABLE {name} {row.format(name)}" for name in names))
+    reports = create_database(postgresql, "CREATE TABLE binary_copy (id int PRIMARY KEY, body jsonb)")
+    read_result(shop, reports)
+    run_psql(reports, """UPDATE edited_copy SET body = '{"a": 3, "a": 2}'""")
+    done = subprocess.run([*COMMAND[:-1], "diff", shop, reports, "-o", "json"], capture_output=True, check=False)
+    states = {stream["name"]: stream["state"] for stream in json.loads(done.stdout)["streams"]}
+    assert states == {"binary_copy": "incomplete", "exact_copy": "equal", "edited_copy": "different"}
+
+
 def test_a_parent_with_the_rows_of_its_children_does_not_join_their_copies(postgresql: str) -> None:
     tables = f"CREATE SCHEMA sales; SET search_path = sales; {INHERITANCE}"
     shop = create_database(postgresql, f"{tables}; INSERT INTO child VALUES (1, 'child')")
