@@ -149,14 +149,9 @@ def _format_names(names: Sequence[str]) -> str:
 
 
 def has_match(use: FieldUse, fields: Collection[str]) -> bool:
-    """Check whether a name is among these fields.
-
-    Many sinks ignore the case of a key, and a dot in the `types` of a document sink leads into an object.
-    """
+    """Check whether a name is among these fields. A dot in the `types` of a document sink leads into an object."""
     if use.name in fields:
         return True
-    if use.option == "key":
-        return use.name.casefold() in map(str.casefold, fields)
     return use.step == SINK and use.option == "types" and use.name.partition(".")[0] in fields
 
 
@@ -304,7 +299,8 @@ class NameBinder:
             for other in self.describe_stream(stream).uses
         )
         was_bound = self.is_bound(stream, use.name)
-        if was_bound or not use.is_shared or (differs_in_case and not is_covered):
+        is_misspelt_key = use.option == "key" and use.name.casefold() in map(str.casefold, fields)
+        if was_bound or not use.is_shared or is_misspelt_key or (differs_in_case and not is_covered):
             subject = f"the table {stream!r}" if stream else "the source"
             place = f"{subject} {'no longer has any' if was_bound else 'has no'}"
             raise explain_missing_field(use, place, fields, stream if self._source.declares_fields else "")

@@ -10,7 +10,7 @@ import duckdb
 import pytest
 
 from node.cli.app import run_command
-from tests.node.cli.copy.conftest import read_error, read_result
+from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 
 pytestmark = pytest.mark.slow
 TASK = """
@@ -120,3 +120,17 @@ def test_a_late_file_finds_newer_rows_under_other_spellings_of_their_columns_and
     read_result(*arguments)
     with contextlib.closing(connect(path)) as database:
         assert database.execute("SELECT note, version FROM t ORDER BY day").fetchall() == [("new", 30), ("new", 20)]
+
+
+def test_a_key_in_another_case_stops_its_table() -> None:
+    Path("a.csv").write_text("id,note\n1,x\n")
+    assert "did you mean 'id'?" in read_error("a.csv", "c.db", "--key", "ID")[1]
+    with contextlib.closing(sqlite3.connect("shop.db")) as database:
+        database.executescript(
+            "CREATE TABLE a (ID int); INSERT INTO a VALUES (1); CREATE TABLE b (id int); INSERT INTO b VALUES (2)"
+        )
+    done = run_copy("shop.db", "c.db", "--key", "ID")
+    assert done.returncode
+    assert "did you mean 'id'?" in done.stderr
+    with contextlib.closing(sqlite3.connect("c.db")) as database:
+        assert database.execute("SELECT ID FROM a").fetchall() == [(1,)]
