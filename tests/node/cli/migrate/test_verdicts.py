@@ -123,6 +123,20 @@ def test_a_lost_connection_is_retried_and_the_cut_over_awaits_the_validation(pos
     require_no_traces(source)
 
 
+@pytest.mark.parametrize("is_prepared", [False, pytest.param(True, marks=pytest.mark.campaign)])
+def test_the_sequence_of_a_column_without_an_index_is_set(postgresql_logical: str, is_prepared: bool) -> None:
+    """The mirror leaves that sequence alone, so the cut-over must set it."""
+    table = "CREATE TABLE tickets (code text PRIMARY KEY, number serial)"
+    source = create_database(postgresql_logical, f"{table}; INSERT INTO tickets VALUES ('loaded')")
+    sink = create_sink(postgresql_logical, table if is_prepared else "")
+    with start_migration(source, sink, "--follow") as migration:
+        migration.wait_until_ready()
+        run_psql(source, "INSERT INTO tickets SELECT n FROM generate_series(1, 5) AS n")
+        run_migration(source, sink, "--cut-over")
+        migration.wait_for_end(0)
+    assert run_psql(sink, "INSERT INTO tickets VALUES ('switched') RETURNING number") == ["7"]
+
+
 def test_a_duplicate_key_that_comes_after_the_plan_must_be_accepted(mariadb: str, postgresql: str) -> None:
     source = ScratchDatabase(mariadb)
     source.run("CREATE TABLE notes (id int PRIMARY KEY, body json)", """INSERT INTO notes VALUES (1, '{"a": 2}')""")
