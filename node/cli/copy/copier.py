@@ -28,7 +28,15 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
-from node.cli.copy.job import OPERATIONAL_KEYS, CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
+from node.cli.copy.job import (
+    OPERATIONAL_KEYS,
+    CopyJob,
+    CopyOptions,
+    configure_node,
+    find_outdated_state,
+    locate_endpoint,
+    remove_state,
+)
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import PrivateNode, wait_for_change
@@ -132,6 +140,7 @@ class Copier:
         """Raises CopyFailed, Refused, CannotStart and OSError. If it is cancelled, the next call continues."""
         await self._node.start()
         self._keeps_state = self._node.find_task() is not None
+        earlier = [work.parent for work, _ in self._job.list_single_files() if work.parent.exists()]
         try:
             await self._copy_streams()
         finally:
@@ -139,7 +148,7 @@ class Copier:
             if self._run and (not self._keeps_state or self._is_abandoned):
                 await self._discard_staged_rows()
             if not self._keeps_state:
-                remove_state(self._job)
+                remove_state(self._job, kept=() if self._has_begun else earlier)  # the next call must refuse too
             if not self._keeps_state or self._is_abandoned:
                 self._remove_unpublished_files()
 
@@ -276,6 +285,7 @@ class Copier:
         self._confirm_single_files()
         if reader is None:
             self._refuse_unknown_columns()
+            self._warn_of_outdated_cursor()
         if reader is not None and _has_other_settings(reader.effective.spec, job):
             await self._replace_settings()
             reader = self._node.open_task()
@@ -366,6 +376,17 @@ class Copier:
                     "So new columns and tables cannot be held back, although the copy hides fields; check that all "
                     "sensitive ones are masked, and add --accept-new"
                 )
+
+    def _warn_of_outdated_cursor(self) -> None:
+        """A sink that stores no identity cannot refuse to get the rows again that an older version has sent."""
+        sinks = [self._registry.get_sink(sink["plugin"]) for sink in self._job.task.spec.sink]
+        can_refuse = self._job.spool is None and all(issubclass(sink, Verifiable) for sink in sinks)
+        if self._is_incremental and not can_refuse and (state := find_outdated_state(self._job)):
+            self.result.warnings.append(
+                f"this copy began at the first row, because the cursors that version {state.version} has left in "
+                f"{self._job.folder.parent} cannot be continued; if that version ran this copy too, remove the rows "
+                "that were sent twice"
+            )
 
     def _confirm_single_files(self) -> None:
         job = self._job

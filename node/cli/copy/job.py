@@ -5,7 +5,7 @@ import copy
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
+from node.files import CannotStart, OutdatedDirectory, require_directory_format
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
@@ -436,12 +437,27 @@ def configure_node(job: CopyJob) -> Config:
     return replace(job.config, node=replace(job.config.node, data_dir=data))
 
 
-def remove_state(job: CopyJob) -> None:
-    """Forget the copy, so that the next call starts from the beginning. Its file of dead letters stays."""
+def find_outdated_state(job: CopyJob) -> OutdatedDirectory | None:
+    """Find the state of any copy that an older version has made. Its name does not tell which copy that was."""
+    for folder in job.folder.parent.glob("*/node"):
+        try:
+            require_directory_format(folder)
+        except OutdatedDirectory as error:
+            return error
+        except (OSError, CannotStart):
+            continue
+    return None
+
+
+def remove_state(job: CopyJob, kept: Collection[Path]) -> None:
+    """Forget the copy, so that the next call starts from the beginning. Its file of dead letters stays.
+
+    `kept`: work folders of single files that stay too.
+    """
     with contextlib.suppress(OSError):  # in one step: half a data directory would not open
         shutil.rmtree(job.folder / "old", ignore_errors=True)
         (job.folder / "node").rename(job.folder / "old")
-    for folder in (job.folder / "old", *(work.parent for work, _ in job.list_single_files())):
+    for folder in {job.folder / "old", *(work.parent for work, _ in job.list_single_files())}.difference(kept):
         shutil.rmtree(folder, ignore_errors=True)
     with contextlib.suppress(OSError):
         job.folder.rmdir()

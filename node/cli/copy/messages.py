@@ -43,6 +43,7 @@ _ARGUMENT_REWRITES: list[tuple[str, str | Callable[[re.Match[str]], str]]] = [
     (r'set expect\.dismiss = "([\w-]+)"', r"add --set expect.dismiss=\1"),
     (r"(\b(source|sink)\b.*)set allow_hidden_rows = true", r"\1add --set \2.allow_hidden_rows=true"),
     (r"set exclude = (\[.*\]) in the source", lambda match: f"add --set {shlex.quote(f'source.exclude={match[1]}')}"),
+    (r"(/([^/]+)/data\.\w+' was written by .* hidden folder) \.data\.\w+", r"\1 \2"),
     (r"set the option min_age = 0", "add --set source.min_age=0"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (

@@ -1,6 +1,7 @@
 """Without a terminal, a copy or a repair that would destroy data changes nothing."""
 
 import contextlib
+import shutil
 import sqlite3
 import subprocess
 from pathlib import Path
@@ -10,7 +11,8 @@ import pytest
 from pymongo import MongoClient
 from redis import Redis
 
-from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
+from plugins.files.writing.commits import OWNER_FILE
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
 
 pytestmark = pytest.mark.slow
 ROWS = "SELECT id, name FROM t ORDER BY id"
@@ -151,3 +153,27 @@ def test_a_confirmed_repair_leaves_the_copy_of_an_older_version_untouched(mongod
         run_sql("shop.db", "UPDATE t SET name = 'new'")
         assert repair_copy("shop.db", url, "--yes")[0] == 1
         assert sorted(database.t.distinct("name")) == ["a", "b"]
+
+
+def test_a_refused_call_keeps_the_parts_of_a_single_file_and_is_refused_again() -> None:
+    run_sql("shop.db", "CREATE TABLE t AS SELECT 1 AS id UNION SELECT 2")
+    arguments = ("shop.db", "t.jsonl", "--table", "t", "--incremental", "id")
+    read_result(*arguments)
+    run_sql("shop.db", "DELETE FROM t WHERE id = 1")
+    shutil.rmtree(locate_state() / "copies")
+    before = read_tree()
+    assert read_error(*arguments, code=2)[0] == "unconfirmed"
+    assert read_tree() == before
+    (owner,) = Path().rglob(OWNER_FILE)
+    owner.write_text('{"version": 2, "task": "copy"}')
+    for _ in range(2):
+        assert "the hidden folder .t.jsonl.collect beside it" in run_copy(*arguments).stderr
+    assert Path("t.jsonl").read_bytes() == before["t.jsonl"]
+
+
+def test_output_that_may_repeat_the_rows_of_an_older_version_says_so_once() -> None:
+    Path("a.csv").write_text("id\n1\n")
+    (state := locate_state() / "copies" / "another-name" / "node").mkdir(parents=True)
+    (state / "format").write_text("format = 2\nversion = 2.0.0\n")
+    assert "cursors that version 2.0.0 has left" in run_copy("a.csv", "-", "--incremental", "id").stderr
+    assert "warning" not in run_copy("a.csv", "-", "--incremental", "id").stderr
