@@ -10,7 +10,10 @@ from typing import Any
 
 from collect_node.client.errors import InvalidInput
 
-_VARIABLE = re.compile(r"\$\$\{|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^{}]*))?\}")
+_VARIABLE = re.compile(
+    r"\$\$\{|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^{}]*))?\}|(?P<malformed>\$\{\s*[A-Za-z_]\w*)"
+)
+_UNDECODED_BYTE = re.compile(r"[\ud800-\udfff]")
 
 
 def fill_variables(task: dict[str, Any], environment: Mapping[str, str], label: str) -> dict[str, Any]:
@@ -52,10 +55,16 @@ class _VariableFiller:
     def _resolve_variable(self, match: re.Match[str], path: tuple[str, ...]) -> str:
         name = match["name"]
         default = match["default"]
-        if name is None:
-            return "${"
         place = ".".join(path)
-        if default is not None and "command" in path:  # the default would silently replace a variable of a shell
+        if match["malformed"]:
+            if "command" not in path:  # a shell has more forms, such as ${file%.csv}
+                remedy = "write ${NAME} or ${NAME:-default}, or $${ for the text itself"
+                self.problems.append(f"{place} has {match[0]}..., which is not a valid variable; {remedy}")
+        elif name is None:
+            return "${"
+        elif _UNDECODED_BYTE.search(self._environment.get(name, "")):
+            self.problems.append(f"{place} needs the environment variable {name}, which is not UTF-8; set it again")
+        elif default is not None and "command" in path:  # the default would silently replace a variable of a shell
             remedy = f"write ${{{name}}} for a variable of the file, or ${match[0]} for one of the program"
             self.problems.append(f"{place} has {match[0]}, which is ambiguous in a command; {remedy}")
         elif value := self._environment.get(name):
