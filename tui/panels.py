@@ -55,6 +55,8 @@ COLOURS = {
     "stopped": "red",
     "missing": "red",
     "late": "yellow",
+    "outdated": "yellow",
+    "held back": "yellow",
     "blocked": "red",
     "unusual": "yellow",
     "partial": "yellow",

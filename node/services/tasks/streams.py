@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from collect_node.plugin import Schema
+from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.tasks import (
     LogEntry,
@@ -32,6 +32,7 @@ from node.api.request import PageSize, TenantFilter
 from node.api.route import get
 from node.calls import ReadTaskScan, TaskSearch, handles
 from node.core.change_view import find_change_position
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.status_view import choose_stream_status
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
@@ -52,7 +53,7 @@ from node.services.tasks.store import TaskStore
 from node.source_slots import SLOT_LAG
 from node.spec.companions import DIFFERENT
 from node.spec.endpoints import describe_endpoint
-from node.spec.streams import add_subfolder, fill_stream_name
+from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules
 from plugins.registry import Registry
 from sharding.ids import TaskId, parse_task_id
 from state import merge
@@ -60,8 +61,14 @@ from state.facts import Totals, make_publish_key, split_shard_key
 
 YIELD_AFTER = 0.005
 """Seconds after which a search yields to other work."""
+REMEDIES = {
+    "outdated": "the task was changed, and its next run loads this table again; `collect run {task}` starts one",
+    "held back": "the task hides fields, so it holds back what is new; `collect run {task} --accept-new` copies it",
+}
+"""The status of a stream that has no error -> what the user can do."""
 TONES: dict[str, StreamTone] = {
     **dict.fromkeys((*PROBLEM_RULES, "partial", "late", "retrying", "dropped", "no site"), "warning"),
+    **dict.fromkeys(REMEDIES, "warning"),
     **dict.fromkeys((*CRITICAL, "failed", "failing", "stopped", "missing", "blocked", "differs"), "failed"),
     **dict.fromkeys(("running", "loading"), "running"),
     **dict.fromkeys(("succeeded", "healthy", "streaming", "online"), "good"),
@@ -216,7 +223,7 @@ class StreamLists:
 
     async def _summarize_task(self, reader: TaskReader, differing: list[str] | None) -> list[StreamSummary]:
         task = describe_with_streams(reader)
-        streams = _outline_streams(reader, task, self._host.settings.get(SLOT_LAG))
+        streams = _outline_streams(reader, task, self._host.registry, self._host.settings.get(SLOT_LAG))
         await add_site_summaries([task], self._host.rpc.call_local)
         streams = streams or [_describe_whole_task(task, reader.wall_ms)]
         if differing is not None:
@@ -261,11 +268,17 @@ def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Regist
             tone=TONES.get(stream.status, "idle"),
             copied_at=stream.copied_at,
             lag_s=stream.lag_s,
-            error=stream.error or (task.reason if stream.status in ("retrying", "blocked") else None),
+            error=stream.error or _explain_status(stream.status, task),
             dead_letters=stream.dead_letters,
         )
         for stream in streams
     ]
+
+
+def _explain_status(status: str, task: Task) -> str | None:
+    if status in REMEDIES:
+        return REMEDIES[status].format(task=(task.tenant == "default" and task.name) or task.id)
+    return task.reason if status in ("retrying", "blocked") else None
 
 
 def _fill_endpoint(sink: TaskEndpoint, name: str) -> TaskEndpoint:
@@ -294,7 +307,7 @@ def describe_streams(reader: TaskReader, registry: Registry, max_lag: float = ma
 
     `max_lag`: a table is late if it is more seconds than this behind the log.
     """
-    streams = _outline_streams(reader, describe_with_streams(reader), max_lag)
+    streams = _outline_streams(reader, describe_with_streams(reader), registry, max_lag)
     if find_change_position(reader.live_task):
         _add_table_details(reader, streams, registry)
         return streams
@@ -307,7 +320,7 @@ def describe_streams(reader: TaskReader, registry: Registry, max_lag: float = ma
     return streams
 
 
-def _outline_streams(reader: TaskReader, task: Task, max_lag: float) -> list[StreamDetail]:
+def _outline_streams(reader: TaskReader, task: Task, registry: Registry, max_lag: float) -> list[StreamDetail]:
     """Describe the status and the freshness of the streams. Unlike their history, that needs only the last runs."""
     if position := find_change_position(reader.live_task):
         streams = list(_describe_tables(task, position))
@@ -319,7 +332,38 @@ def _outline_streams(reader: TaskReader, task: Task, max_lag: float) -> list[Str
             stream.dead_letters = stream.dead_letters if stream.name else task.dead_letters
     for stream in streams:
         stream.status = choose_stream_status(stream, task, max_lag)
+    if task.run is not None and task.run.held_back:
+        _mark_held_back(reader, streams)
+    if position is None:  # a change of a mirror begins a new run at once
+        _mark_outdated(reader, streams, registry)
     return streams
+
+
+def _mark_held_back(reader: TaskReader, streams: list[StreamDetail]) -> None:
+    """Mark the streams that wait until the user accepts them, or some of their columns."""
+    held = collect_bound_names(reader.live_task).held_back
+    for stream in streams:
+        if stream.name in held and stream.status in ("succeeded", "streaming", "skipped"):
+            stream.status = "held back"
+
+
+def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Registry) -> None:
+    """Mark the streams that an edit has made start over since their last run. A new destination has no copy yet."""
+    runs = reader.facts.runs
+    loads = (runs[name] for name in sorted(runs.keys() - reader.live_task.replay_runs, reverse=True))
+    last = next(filter(merge.pick_plan, loads), None) if reader.desired.revision else None
+    if last is None or (fact := merge.pick_run_fact(last.facts)) is None or (plan := merge.pick_plan(last)) is None:
+        return
+    spec = reader.effective.current
+    starts_over = fact.generation < reader.effective.generation
+    changed = set()
+    for planned in plan.streams:
+        with contextlib.suppress(Permanent):  # this node may lack the plugin of a transform
+            if planned.name and planned.identity != hash_stream_rules(spec, planned.name, registry):
+                changed.add(planned.name)
+    for stream in streams:
+        if stream.status == "succeeded" and (starts_over or stream.name in changed):
+            stream.status = "outdated"
 
 
 def _find_copy_times(reader: TaskReader, names: set[str]) -> dict[str, str]:

@@ -301,6 +301,37 @@ async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningN
     assert [row.name for row in (await client.list_streams(search="sqlite listed bee")).items] == ["bee"]
 
 
+async def test_a_table_is_green_only_if_its_copy_is_whole_and_as_the_task_says(
+    node: RunningNode, client: AsyncClient
+) -> None:
+    def change_source(script: str) -> None:
+        with closing(sqlite3.connect(node.root / "amber.db")) as db:
+            db.executescript(script)
+
+    async def list_statuses() -> dict[str, str]:
+        rows = (await client.list_streams(search="amber")).items
+        assert all((row.tone == "good") == (row.status == "succeeded") == (row.error is None) for row in rows)
+        return {row.name: row.status for row in rows}
+
+    change_source("".join(f"CREATE TABLE {name} AS SELECT 1 AS id, 'a' AS email;" for name in ("ant", "bee")))
+    spec = {
+        "name": "amber",
+        "source": {"plugin": "sql", "url": "sqlite:amber.db"},
+        "sink": {"plugin": "csv", "path": "amber"},
+        "transform": [{"plugin": "fields", "mask": {"email": "redact"}}],
+    }
+    await client.run(spec)
+    await client.apply(
+        spec | {"priority": 7, "streams": {"bee": {"transform": [{"plugin": "fields", "set": {"n": 1}}]}}}
+    )
+    assert await list_statuses() == {"ant": "succeeded", "bee": "outdated"}
+    await client.apply(spec | {"sink": {"plugin": "csv", "path": "amber-new"}})
+    assert await list_statuses() == {"ant": "outdated", "bee": "outdated"}
+    change_source("ALTER TABLE ant ADD COLUMN contact text; CREATE TABLE cat AS SELECT * FROM bee")
+    await client.run("amber")
+    assert await list_statuses() == {"ant": "held back", "bee": "succeeded", "cat": "held back"}
+
+
 async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncClient, http: ClientSession) -> None:
     files = [node.root / f"{name}.csv" for name in ("apples", "pears")]
     for file in files:
