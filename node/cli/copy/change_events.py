@@ -32,6 +32,7 @@ def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events:
         source["plugin"] = name
         source.setdefault("idle_timeout", "never" if follows else AT_THE_END)
         task["mode"] = "incremental"
-        task.pop("schedule", None)
+        if follows:  # the mirror itself keeps running
+            task.pop("schedule", None)
     elif given <= own and task.get("mode") == "incremental" and traits is not None and traits.mirrors_changes:
         source[CHANGE_EVENTS_OPTION] = True

@@ -358,6 +358,21 @@ async def run_until_signal(copy: Awaitable[None]) -> None:
     await copy
 
 
+def _prepare_saved_task(
+    arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry
+) -> tuple[DraftTask, CopyJob]:
+    """The task is a mirror if an earlier call has found change events in its source; see `change_events`."""
+    draft = build_task(arguments, connections, registry)
+    job = prepare_jobs(draft, registry, Path())[0]
+    if job.task.spec.source.get(CHANGE_EVENTS_OPTION):
+        with contextlib.suppress(UsageError):  # as with several topics
+            mirror = build_task(arguments, connections, registry, has_events=True)
+            mirror_job = prepare_jobs(mirror, registry, Path())[0]
+            if mirror_job.receipt and read_receipt(mirror_job.receipt):
+                return mirror, mirror_job
+    return draft, job
+
+
 def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
     if arguments.channel:
@@ -370,16 +385,14 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
     registry = Registry.from_entry_points()
     connections = _resolve_addresses(arguments)
-    draft = build_task(arguments, connections, registry)
-    job = prepare_jobs(draft, registry, Path())[0]
+    draft, job = _prepare_saved_task(arguments, connections, registry)
     earlier = read_receipt(job.receipt) if job.receipt else None
     is_named = any(setting.startswith("name=") for setting in arguments.settings)
     recorded = job.task.name if earlier else None
     name = draft.table["name"] if is_named else choose_task_name(file, recorded)
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
-        draft = build_task(arguments, connections, registry)
-        job = prepare_jobs(draft, registry, Path())[0]
+        draft, job = _prepare_saved_task(arguments, connections, registry)
     receipt = read_receipt(job.receipt) if job.receipt else None
     steps = list_mesh_steps(draft, relate_paths(draft), file, receipt, is_renamed=bool(earlier and not receipt))
     try:

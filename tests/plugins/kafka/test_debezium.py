@@ -4,6 +4,7 @@ import contextlib
 import json
 import sqlite3
 import subprocess
+import tomllib
 import uuid
 from collections.abc import Iterator
 from decimal import Decimal
@@ -269,6 +270,9 @@ def test_a_call_with_follow_continues_one_without_and_the_reverse(kafka: str, po
     events.send_messages(topic, messages[-2:])
     assert "Ctrl-C" not in copy(*arguments)
     assert read_rows(mirror, "pairs") == read_rows(shop, "pairs")
+    assert "continues where the command ended" in copy(*arguments, "--set=schedule=every 1h", "--save", "pairs.toml")
+    saved = tomllib.loads(Path("pairs.toml").read_text())
+    assert (saved["source"]["plugin"], saved["schedule"]) == ("kafka-changes", "every 1h")
     with follow_source(*arguments):
         events.send_messages(topic, [edit_payload(*list_events("pairs", "t"), ts_ns=2**62)])
         wait_for(lambda: not read_rows(mirror, "pairs"))
