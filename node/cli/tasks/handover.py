@@ -21,6 +21,7 @@ from node.cli.session import Endpoint, call_mesh, find_target
 from node.cli.spec_files import Specs
 
 _AFRESH = "to submit it as a task that starts from the beginning, use `collect submit --force`"
+_PLACE_OPTIONS = ("plugin", "connection", "url", "path", "database", "schema", "table", "collection", "topic")
 
 
 def hand_over_copies(specs: Specs, endpoint: Endpoint, *, yes: bool) -> None:
@@ -29,7 +30,7 @@ def hand_over_copies(specs: Specs, endpoint: Endpoint, *, yes: bool) -> None:
         saved = list_saved_tasks(spec["name"]) if isinstance(spec.get("name"), str) else {}
         definition = extract_definition(spec) if saved else {}
         same = [path for path in saved if saved[path] == definition]
-        for path in same or [path for path in saved if saved[path]["sink"] == definition["sink"]]:
+        for path in same or [path for path in saved if _is_same_place(saved[path]["sink"], definition["sink"])]:
             if (receipt := read_receipt(path)) is None or (receipt.mesh and receipt.history is None):
                 continue
             if same:
@@ -41,6 +42,13 @@ def hand_over_copies(specs: Specs, endpoint: Endpoint, *, yes: bool) -> None:
                     f"was changed after --save ({changed}). Submit it as it was saved, and then change it with "
                     f"`collect task apply`; {_AFRESH}"
                 )
+
+
+def _is_same_place(saved: Any, given: Any) -> bool:
+    """Check whether two sinks write to the same place, whatever their other options are."""
+    if not (isinstance(saved, dict) and isinstance(given, dict)):
+        return bool(saved == given)
+    return all(saved.get(option) == given.get(option) for option in _PLACE_OPTIONS)
 
 
 def _plan_submit(label: str, spec: dict[str, Any], endpoint: Endpoint) -> str:

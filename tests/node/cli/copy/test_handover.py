@@ -96,6 +96,8 @@ def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
     saved = Path("logs.toml").read_text()
     Path("logs.toml").write_text(saved.replace("logs/*", "logs/2"))
     assert "changed after --save (source)" in collect("submit", "logs.toml", code=2)
+    Path("logs.toml").write_text(saved.replace("[sink]", '[sink]\ndelimiter = ";"'))
+    assert "changed after --save (sink)" in collect("submit", "logs.toml", code=2)
     Path("logs.toml").write_text(f'schedule = "every 24h"\n{saved}')
     collect("task", "apply", "logs.toml")
     collect("run", "logs", "--wait")
