@@ -9,5 +9,6 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `model`: what the sink must hold. `outcomes`: which cases are refused, and which may stop.
 - `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
 - `test_migrations`: the same sources with `collect migrate`, which has no task.
+- `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_kafka`: their change streams through a topic into a mirror, which takes two tasks.
 """

@@ -48,11 +48,12 @@ def describe_difference(expected: Rows, stored: Rows) -> str:
 class History:
     """Call `begin`, `change_rows` while the nodes are down, `resume` and `close`. The case is the seed of all rows."""
 
-    def __init__(self, case: Case, mesh: Mesh, servers: Callable[[str], Any]) -> None:
+    def __init__(self, case: Case, mesh: Mesh, servers: Callable[[str], Any], driver: type[TaskDriver]) -> None:
         self.case = case
         self.step = "set up"
         self._mesh = mesh
         self._servers = servers
+        self._driver = driver
         self._chance = random.Random(str(case))
         self._serials = itertools.count(1)
         self._marker = SECRET if case.transform == "mask" else "public"
@@ -135,7 +136,7 @@ class History:
             self._sink.create_table(self._model.read_copy()[0], key)
         self._model.start_over()
         spec = build_spec(case, self._source.locate_table(), self._sink.locate_table(), key)
-        self._task = TaskDriver(case, self._mesh, {"name": folder.name, **spec})
+        self._task = self._driver(case, self._mesh, {"name": folder.name, **spec})
 
     def _play_events(self, events: Iterable[str]) -> None:
         for event in events:

@@ -68,6 +68,14 @@ class Mesh:
     def _start_site(self) -> Client:
         return self._start_node("site", self._port + 1, {"upstream.token": self._token})
 
+    @property
+    def main_url(self) -> str:
+        return self._nodes[0].url
+
+    @property
+    def admin_token(self) -> str:
+        return (self._nodes[0].app.config.node.data_dir / "api.token").read_text().strip()
+
     def start(self) -> None:
         """Start both nodes again."""
         self._start_main()

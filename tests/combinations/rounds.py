@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.combinations.cases import Case
+from tests.combinations.driver import TaskDriver
 from tests.combinations.history import History
 from tests.combinations.mesh import Mesh
 
@@ -15,7 +16,9 @@ MAX_CASES = 16
 """The most cases for one round. PostgreSQL allows ten replication connections."""
 
 
-def play_round(cases: Sequence[Case], servers: Callable[[str], Any], root: Path) -> dict[Case, str]:
+def play_round(
+    cases: Sequence[Case], servers: Callable[[str], Any], root: Path, driver: type[TaskDriver] = TaskDriver
+) -> dict[Case, str]:
     """Return the fault of each case that has one. `servers` returns the value of a server's fixture."""
     faults: dict[Case, str] = {}
 
@@ -30,7 +33,7 @@ def play_round(cases: Sequence[Case], servers: Callable[[str], Any], root: Path)
                 history.close()
 
     with contextlib.closing(Mesh(root)) as mesh, ThreadPoolExecutor(len(cases)) as threads:
-        histories = [History(case, mesh, servers) for case in cases]
+        histories = [History(case, mesh, servers, driver) for case in cases]
 
         def play_all(part: Callable[[History], None]) -> None:
             list(threads.map(play_part, histories, [part] * len(histories)))

@@ -70,6 +70,8 @@ def list_mesh_steps(
             )
         for secret in sorted(find_secret_names([table])):
             steps.append(f"Store the credential: collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
+    for secret in sorted(find_secret_names([draft.table.get("transform"), draft.table.get("streams")])):
+        steps.append(f"Store the value that the command has used, or its hashes change: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
     if is_renamed:

@@ -1,0 +1,78 @@
+"""`collect copy` makes the first load of a case, and a task continues it. The history must not notice that.
+
+Each command takes seconds to start, so CI plays one case, and `make fuzz` plays more.
+"""
+
+import json
+import os
+import subprocess
+from typing import Any
+
+import pytest
+
+from tests.combinations.cases import PARTS, Case
+from tests.combinations.driver import TaskDriver
+from tests.combinations.mesh import TIMEOUT, Mesh
+from tests.combinations.outcomes import ends_early
+from tests.combinations.plan import plan_cases
+from tests.combinations.rounds import play_round
+from tests.combinations.sources import SOURCES
+from tests.combinations.test_combinations import CHOSEN, ROUNDS
+from tests.combinations.transforms import MASK_KEY, MASK_SECRET
+from tests.node.cli.copy.conftest import COMMAND
+from tests.plugins.tables.targets import TARGETS
+
+_FIXED_CASE = "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column"
+
+
+class HandoverDriver(TaskDriver):
+    """Runs the task as a command, saves it, and submits that file."""
+
+    def __init__(self, case: Case, mesh: Mesh, spec: dict[str, Any]) -> None:
+        super().__init__(case, mesh, spec)
+        self._mesh = mesh
+
+    def submit(self) -> None:
+        settings = (f"--set={key}={json.dumps(value)}" for key, value in self.spec.items())
+        copy = ("copy", "replaced.csv", "replaced/", "--yes", *settings)
+        file = f"{self._name}.toml"
+        self._collect(*copy)
+        steps = self._collect(*copy, "--save", file)
+        assert (f"collect secrets set {MASK_SECRET}" in steps) == (self._case.transform == "mask")
+        assert "continues where the command ended" in self._collect("task", "apply", file)
+        self._id = self._main.get_task(self._name).id
+
+    def _collect(self, *arguments: str) -> str:
+        root = self._mesh.root
+        variables = {"XDG_STATE_HOME": str(root / "state"), "COLLECT_URL": self._mesh.main_url, MASK_SECRET: MASK_KEY}
+        variables["COLLECT_TOKEN"] = self._mesh.admin_token
+        done = subprocess.run(
+            [COMMAND[0], *arguments], cwd=root, env=os.environ | variables, capture_output=True, text=True,
+            check=False, timeout=TIMEOUT,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+
+def choose_cases(sink: str) -> list[Case]:
+    cases = [Case.parse(CHOSEN or _FIXED_CASE)] if CHOSEN or not ROUNDS else plan_cases()
+    return [
+        case
+        for case in cases
+        if (case.sink, case.route) == (sink, "direct") and case.mode != "continuous" and not ends_early(case)
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("sink", [*filter(choose_cases, PARTS["sink"])])
+def test_the_sink_equals_the_model_after_a_handover(
+    sink: str, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    cases = choose_cases(sink)
+    for name in sorted({SOURCES[case.source].server for case in cases} - {""}):
+        request.getfixturevalue(name)  # the threads of the cases must find the servers running
+    TARGETS[sink](request.getfixturevalue)
+    faults = play_round(cases, request.getfixturevalue, tmp_path_factory.mktemp(sink), HandoverDriver)
+    if faults:
+        pytest.fail("\n\n".join(f"COMBINATION='{case}'\n{fault}" for case, fault in faults.items()), pytrace=False)
