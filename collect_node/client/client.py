@@ -132,12 +132,15 @@ class AsyncClient(Connection):
 
     async def _apply_tasks(self, task: TaskInput, *, reload: bool, yes: bool) -> list[tuple[Task | None, Task]]:
         files = load_tasks(task)
+        losses: list[Loss] = []
         for file in files:
             if not isinstance(file.get("name"), str):
                 raise InvalidInput("the task has no name, so it cannot be found again; add one")
-            await self.plan_task(file)
+            losses += [loss for plan in await self.plan_task(file) for loss in plan.losses]
         specs = [spec for file in files for spec in list_sink_tasks(file)]
-        if not (yes or reload) and (losses := await self.list_edit_losses(specs)):
+        if reload or not yes:  # a reload may be refused
+            losses += await self.list_edit_losses(specs, reload=reload)
+        if losses and not yes:
             detail = describe_losses(losses)
             raise Unconfirmed(Problem(type="unconfirmed", title="", status=UNCONFIRMED, detail=detail, losses=losses))
         changes: list[tuple[Task | None, Task]] = []
@@ -350,12 +353,12 @@ class AsyncClient(Connection):
         named = (task for task in page.items if task.name == spec["name"])
         return min(named, key=lambda task: task.superseded_by is not None, default=None)
 
-    async def list_edit_losses(self, specs: Iterable[dict[str, Any]]) -> list[Loss]:
+    async def list_edit_losses(self, specs: Iterable[dict[str, Any]], *, reload: bool = False) -> list[Loss]:
         """List what `apply_task` would destroy in the existing tasks with the names of these specs."""
         losses: list[Loss] = []
         for spec in specs:
             if task := await self.find_task_by_spec(spec):
-                losses += (await self.plan_edit(task.id, spec)).losses
+                losses += (await self.plan_edit(task.id, spec, reload=reload)).losses
         return losses
 
     async def check_removed_sinks(self, spec: dict[str, Any], label: str = "the task file") -> list[str]:
@@ -666,9 +669,10 @@ class AsyncClient(Connection):
         """Change `priority`, `limits` or `retry` of a task, even while it runs: `{"limits": {"rate": "50/s"}}`."""
         return await self._change("PATCH", Task, "tasks", ref, tenant=tenant, json=changes, if_match=if_match)
 
-    async def plan_edit(self, ref: str, spec: Any, *, tenant: str | None = None) -> EditPlan:
+    async def plan_edit(self, ref: str, spec: Any, *, tenant: str | None = None, reload: bool = False) -> EditPlan:
         """Report what `replace_task` would do with this spec, without changing the task."""
-        return await self._change("POST", EditPlan, "tasks", ref, "plan", tenant=tenant, json=spec)
+        query: Query = {"reload": reload}
+        return await self._change("POST", EditPlan, "tasks", ref, "plan", tenant=tenant, json=spec, query=query)
 
     async def replace_task(
         self,

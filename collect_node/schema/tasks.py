@@ -305,6 +305,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     - `shards`: the number of shards that the source is asked to cut a stream into. It decides when a run starts, and
       makes fewer for little data. Null if `range.step` decides.
     - `limits`: those that the task sets.
+    - `losses`: the rows of a deleted task of this name that the new one would replace. They need `yes=true`.
     """
 
     name: str | None
@@ -322,6 +323,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     nodes: list[str] = []
     shards: int | None = None
     limits: dict[str, Any] = {}
+    losses: list[Loss] = []
 
 
 class Shard(msgspec.Struct, kw_only=True):
@@ -444,7 +446,8 @@ class StreamDetail(StreamStatus, kw_only=True):
     With change data capture, `mode` is "changes", and `state` can be "streaming", "loading", "stopped" or "dropped".
 
     - `status`: how it is doing now. This is the state, unless it is "retrying", it is "partial" because dead letters
-      wait, or its task is "paused", "blocked", "late" or "cancelled".
+      wait, or its task is "paused", "blocked", "late" or "cancelled". It is "outdated" if an edit makes the next run
+      start over, and "held back" until the user accepts the new table or its new columns.
     - `rows`, `rows_since`: the records written since the stream was last loaded in full, and the start of the first
       run that is counted. A row that was updated counts again.
     - `copied_at`: the copy has the source's data as of this time.

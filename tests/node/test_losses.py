@@ -164,8 +164,9 @@ def test_a_deleted_task_that_is_submitted_again_asks_before_it_replaces_its_rows
     spec = shop.build_spec() | INCREMENTAL
     shop.copy_and_purge(spec)
     shop.client.delete_task(shop.name)
-    with pytest.raises(Unconfirmed):
+    with pytest.raises(Unconfirmed) as refusal:
         shop.client.submit(spec)
+    assert shop.client.plan_task(spec)[0].losses == refusal.value.losses
     shop.client.wait(shop.client.submit(spec, yes=True))
     assert shop.read_copy() == [(2, "new"), (3, "old")]
 
@@ -182,6 +183,18 @@ def test_a_reload_updates_by_key_and_keeps_other_rows(shop: Shop, edit: dict[str
     shop.change("UPDATE a SET v = 'unseen' WHERE id = 2")
     shop.client.run(shop.name)
     assert (2, "new") in shop.read_copy(), "the run after the reload continues from the cursor"
+
+
+def test_a_reload_is_refused_if_one_table_would_start_over(shop: Shop) -> None:
+    spec = shop.build_spec(several=True) | INCREMENTAL
+    shop.copy_and_purge(spec)
+    edited = spec | {"streams": {"a": EDIT}}
+    with pytest.raises(ProblemError, match="cannot be reloaded by key"):
+        shop.client.plan_edit(shop.name, edited, reload=True)
+    with pytest.raises(ProblemError, match="cannot be reloaded by key"):
+        shop.client.replace_task(shop.name, edited, reload=True, yes=True)
+    plan = shop.client.plan_edit(shop.name, spec | EDIT, reload=True)
+    assert (plan.losses, plan.starts_over) == ([], False)
 
 
 def test_appended_rows_are_counted_and_cannot_be_reloaded(shop: Shop) -> None:

@@ -74,21 +74,21 @@ def apply_files(
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
     specs = read_spec_files(files, "task apply")
     tasks = _list_named_tasks(specs)
-    plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks))
+    plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks, reload=reload))
     if refused:
         code = report_refusals(refused, len(refused))
         print("nothing was changed", file=sys.stderr)
         return code
-    losses = [] if reload else [loss for task in plans for loss in task.losses]
+    losses = [loss for task in plans for loss in task.losses]
     if plan or check:
-        _print_plans(plans, output, reload=reload)
+        _print_plans(plans, output)
         code = _judge_plans(plans, needs_confirmation=bool(losses) and not yes, check=check)
     else:
         for task in plans:
             if task.lost_sites:
                 confirm_unassignment([task.name], task.lost_sites, yes=yes)
         confirm_losses(losses, yes=yes)
-        confirmed = {(task.tenant, task.name) for task in plans if yes or (losses and task.losses)}
+        confirmed = {(task.tenant, task.name) for task in plans if yes or task.losses}
         from node.cli.tasks.handover import hand_over_copies  # other commands need not load the modules of a copy
 
         new = {(task.tenant, task.name) for task in plans if task.action == "create"}
@@ -115,34 +115,35 @@ def _list_named_tasks(specs: Specs) -> Specs:
     return [task for label, spec in specs for task in expand_sinks(label, spec)]
 
 
-async def _plan_tasks(tasks: Specs, client: AsyncClient) -> tuple[list[TaskPlan], list[CommandError]]:
+async def _plan_tasks(tasks: Specs, client: AsyncClient, *, reload: bool) -> tuple[list[TaskPlan], list[CommandError]]:
     """Return the plans of the valid tasks, and the refusals of the others. `tasks`: upstream tasks first."""
     plans: list[TaskPlan] = []
     refused = []
     for label, spec in tasks:
         try:
-            plans.append(await _plan_task(client, spec, plans))
+            plans.append(await _plan_task(client, spec, plans, reload=reload))
         except ProblemError as error:
             refused.append(build_refusal_error(label, error.problem))
     return plans, refused
 
 
-async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[TaskPlan]) -> TaskPlan:
+async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[TaskPlan], *, reload: bool) -> TaskPlan:
     """The node compares `after` with the stored tasks. So it does not know what the `earlier` plans change."""
     tenant, name = _identify_task(spec)
     if (stored := await client.find_task_by_spec(spec)) is None:
         (new,) = await client.plan_task(spec)
         missing = tuple(f"waits for the task {task.name.partition('.')[0]}," for task in earlier)
         warnings = [warning for warning in new.warnings if not warning.startswith(missing)]
-        return TaskPlan(name=name, tenant=tenant, action="create", warnings=warnings)
+        return TaskPlan(name=name, tenant=tenant, action="create", warnings=warnings, losses=new.losses)
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
         # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
-        edit = await client.plan_edit(stored.id, {key: value for key, value in spec.items() if key != "after"})
+        unlinked = {key: value for key, value in spec.items() if key != "after"}
+        edit = await client.plan_edit(stored.id, unlinked, reload=reload)
         edit.changes = {pointer: values for pointer, values in edit.changes.items() if not pointer.startswith("/after")}
         if stored.spec.get("after") != spec["after"]:
             edit.changes["/after"] = (stored.spec.get("after"), spec["after"])
     else:
-        edit = await client.plan_edit(stored.id, spec)
+        edit = await client.plan_edit(stored.id, spec, reload=reload)
     sites = await client.list_sites(task=stored.id, tenant=tenant) if "sites" in spec else []
     return TaskPlan(
         name=name,
@@ -156,16 +157,14 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
     )
 
 
-def _print_plans(plans: list[TaskPlan], output: Output, *, reload: bool) -> None:
+def _print_plans(plans: list[TaskPlan], output: Output) -> None:
     if output != "table":
         print_items(plans, lambda task: {"name": task.name, "tenant": task.tenant, "action": task.action}, output)
         return
     verdicts = {"create": "would be submitted", "change": "would change", "none": "unchanged"}
     for task in plans:
         details = [*format_changes(task.changes), *task.effects]
-        if task.losses and reload:
-            details.append("with --reload, its rows are updated by key instead, and none is deleted")
-        elif task.losses:
+        if task.losses:
             details += describe_losses(task.losses).split("\n")
         if task.lost_sites:
             details.append(f"{format_names(task.lost_sites)} would no longer run it")

@@ -12,6 +12,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from collect_node.plurals import format_count
+from collect_node.schema.losses import describe_losses
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import ask_confirmation
@@ -202,6 +203,8 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
 
 def _describe_plan(plan: SubmitPlan) -> str:
     lines = [f"{plan.name or 'the task'} {OUTCOME_TEXTS[plan.does]}", *format_changes(plan.changes)]
+    if plan.losses:
+        lines += map(sanitize_text, describe_losses(plan.losses).split("\n"))
     runs = plan.runs_at or "at once" if plan.does in ("create", "run") else None
     about = {
         "runs": runs,

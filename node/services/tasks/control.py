@@ -196,7 +196,11 @@ _RUN_ANSWERS: dict[int, Any] = {202: Task, 200: Task}
 
 
 class LossQueries:
-    """Finds out what an action would destroy. An action that the task's state forbids destroys nothing."""
+    """Finds out what an action would destroy.
+
+    An action that the task's state forbids destroys nothing. Only the refusal of a reload is raised, because a reload
+    is chosen to avoid a loss.
+    """
 
     def __init__(self, replicas: Replicas, inspections: CopyInspections) -> None:
         self._replicas = replicas
@@ -213,7 +217,7 @@ class LossQueries:
         try:
             await self._replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
         except Refused as refused:
-            if not refused.problem.losses and refused.problem.status != 409:
+            if not refused.problem.losses and (refused.problem.status != 409 or options.reload):
                 raise
             return refused.problem.losses
         return []
@@ -927,7 +931,7 @@ def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, reg
     starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     edit = ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
-    if starts_over and options.reload:
+    if options.reload and (starts_over or list_stream_warnings(before, spec, registry)):
         _require_reloadable(reader, spec, registry)
         edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
     commands: list[Command] = [edit]

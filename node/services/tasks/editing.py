@@ -16,7 +16,9 @@ from node.api.route import post
 from node.problems import build_refusal
 from node.services.tasks.control import (
     OTHER_IDENTITY,
+    RELOAD_WARNING,
     LossQueries,
+    Reload,
     explain_start_over,
     list_stream_warnings,
     should_start_over,
@@ -46,7 +48,9 @@ class TaskEdits:
         "/v1/tasks/{id}/plan", role="operator", scope="tenant", body=NewTask, media=(JSON, TOML),
         problems=(404, 409, 422, 503), destroys=False,
     )  # fmt: skip
-    async def plan_edit(self, request: web.Request, task: PathTask, caller: Caller) -> EditPlan:
+    async def plan_edit(
+        self, request: web.Request, task: PathTask, caller: Caller, *, reload: Reload = False
+    ) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
         task_file = decode_task(request, await read_body(request))
         current = await self._replicas.read_about(task, ReadTask)
@@ -63,6 +67,8 @@ class TaskEdits:
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
         effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]
+        if reloads and reload:
+            effects = [RELOAD_WARNING]
         if reloads and (section := after.range):
             effects.append(
                 f"only {section.field} from {section.from_} up to {section.to} is collected again; "
@@ -70,13 +76,14 @@ class TaskEdits:
             )
         effects += self._describe_selection(before, after)
         effects += self._describe_timing(current, before, after)
+        options = ControlOptions(spec=checked.data, reload=reload)
         return EditPlan(
             revision=current.revision,
             changes=changes,
             effects=effects if changes else [],
             warnings=warnings,
-            starts_over=bool(reloads),
-            losses=await self._losses.fetch_losses(current.id, "replace", ControlOptions(spec=checked.data)),
+            starts_over=bool(reloads) and not reload,
+            losses=await self._losses.fetch_losses(current.id, "replace", options),
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:

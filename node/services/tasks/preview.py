@@ -100,6 +100,8 @@ class TaskPreviews:
             self._compare_with_existing_task(plan, existing, spec, force=force)
         elif spec.schedule is not None and spec.sites is None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
+        if checked.name and plan.does == "create":
+            plan.losses = await self._submits.fetch_undelete_losses(checked)
         if plan.does in ("create", "run"):
             _add_run_extent(plan, spec, collected, has_cursors=any(stream.name for stream in plan.streams))
         return plan

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
@@ -26,7 +27,7 @@ from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
-from node.services.tasks.home_region import HomeRegions
+from node.services.tasks.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.losses import TaskLosses
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
@@ -74,6 +75,13 @@ class FindGroupMember(Call[StoredTasks], name="submitted"):
     id: str
     spec: bytes
     durability: int | None
+
+
+class ListUndeleteLosses(Call[list[Loss]], name="undelete-losses"):
+    """Any node -> a replica: what would a submit of this spec destroy, if the task with this id was deleted?"""
+
+    id: str
+    spec: bytes
 
 
 class ConfirmStored(Call[bool], name="stored"):
@@ -198,6 +206,20 @@ class TaskSubmits:
             for check in service.checks:
                 await check(specs[0].tenant, canonical)
         return canonical
+
+    async def fetch_undelete_losses(self, checked: CheckedSpec) -> list[Loss]:
+        """List what a new task would replace of the copy that a deleted task of its name has left in this region."""
+        config = self._host.core.config
+        (group,) = user_facts.split_submit(
+            [checked.data], tenant=checked.tenant, key="", region=get_pinned_region([checked]) or config.region,
+            name=checked.name, slots=config.slots,
+        )  # fmt: skip
+        try:
+            return await self._replicas.read(group.slot, ListUndeleteLosses(group.ids[0], checked.data))
+        except Refused as refused:
+            if refused.problem.status != 404:
+                raise
+        return []
 
     async def submit_tasks(
         self,
@@ -394,6 +416,12 @@ class TaskCreator:
         return StoredTasks(created=False, level=level, tasks=[task])
 
     @handles
+    async def _list_undelete_losses(self, call: ListUndeleteLosses) -> list[Loss]:
+        reader = self._store.open_possibly_deleted_task(call.id)
+        commands = _build_undelete_commands(call.spec)
+        return self._list_losses(reader, decode_spec(call.spec), commands) if reader.desired.deleted else []
+
+    @handles
     async def _confirm_stored(self, call: ConfirmStored) -> bool:
         for task in call.ids:
             self._store.open_possibly_deleted_task(task)
@@ -449,11 +477,11 @@ class TaskCreator:
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
-            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1)]
+            commands += _build_undelete_commands(submission.specs[0])
         elif anew or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
         if commands and not call.confirmed:
-            self._require_confirmation(reader, submitted, commands)
+            require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
         start = StartRun(name_run("submit", reader, key), force=force)
         if submitted.sites is not None and not deleted:
             commands.append(CommandSites("run"))
@@ -461,11 +489,17 @@ class TaskCreator:
         is_left = submitted.after or submitted.sites is not None
         return [*commands, start, AbandonRun(start.run)] if is_left else [*commands, start]
 
-    def _require_confirmation(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> None:
-        """Raise Refused 428 if the submit would replace what this task, or a deleted one of its name, has kept."""
+    def _list_losses(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> list[Loss]:
+        """List what the submit would replace of that which this task, or a deleted one of its name, has kept."""
         places = [describe_endpoint(table) for table in submitted.sink]
         if any(describe_endpoint(table) in places for table in reader.effective.spec.sink):
-            require_confirmation(TaskLosses(reader, self._registry).list_losses(commands), confirmed=False)
+            return TaskLosses(reader, self._registry).list_losses(commands)
+        return []
+
+
+def _build_undelete_commands(spec: bytes) -> list[Command]:
+    """A task that is submitted again after its deletion starts over."""
+    return [Undelete(), ReplaceSpec(spec, generation=1)]
 
 
 def _refuse_conflict(submission: Submission) -> Refused:

@@ -51,6 +51,17 @@ def test_all_variables_that_cannot_be_filled_are_named() -> None:
     assert "a is there twice" in twice
 
 
+@pytest.mark.parametrize("text", ["${A:?needed}", "${A-x}", "${B:-${A}}", "${ A }", "${env:A}", "${A", "${BYTES}"])
+def test_a_variable_that_cannot_be_read_is_refused(text: str) -> None:
+    with pytest.raises(InvalidInput, match=r"not a valid variable|not UTF-8"):
+        fill_variables({"where": f"region = '{text}'"}, {"A": "a", "BYTES": "\udcff"}, "task.toml")
+
+
+def test_a_command_keeps_the_other_variables_of_a_shell() -> None:
+    task = {"command": ["sh", "-c", "echo ${file%.csv}"]}
+    assert fill_variables(task, {}, "task.toml") == task
+
+
 @given(st.lists(st.sampled_from(["$", "{", "}", "A", ":-", "${A}"])).map("".join))
 def test_a_saved_task_is_read_as_it_was(text: str) -> None:
     saved = format_task_file({"name": text})
@@ -120,6 +131,14 @@ def test_a_plan_fails_if_it_would_destroy_rows(mesh: RunningNode, capsys: Captur
     assert "need --yes" in err
     run_cli(capsys, "task", "apply", "tasks", "--plan", "--yes")
     run_cli(capsys, "task", "apply", "tasks", code=2)
+    for flags in (["--plan"], ["--yes"]):
+        assert "cannot be reloaded by key" in run_cli(capsys, "task", "apply", "tasks", "--reload", *flags, code=1)[1]
     run_cli(capsys, "show", "git-new", code=1)
     run_cli(capsys, "task", "apply", "tasks", "--yes")
     run_cli(capsys, "task", "apply", "tasks", "--check")
+
+    run_cli(capsys, "task", "delete", "git-rows", "--yes")
+    write_tasks("tasks", other=YEARLY)
+    assert "git-rows would start over" in run_cli(capsys, "task", "apply", "tasks", "--plan", code=1)[0]
+    run_cli(capsys, "task", "apply", "tasks", code=2)
+    run_cli(capsys, "show", "git-other", code=1)
