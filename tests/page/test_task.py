@@ -235,6 +235,18 @@ async def test_the_editor_changes_no_number(shop: Shop) -> None:
     assert repr((await shop.client.get_task("exact")).spec["source"]["body"]) == repr(source["body"])
 
 
+async def test_a_missing_table_that_is_unticked_cannot_return_without_its_mask(shop: Shop) -> None:
+    masked = {"transform": [{"plugin": "fields", "mask": {"email": "redact"}}]}
+    untick = """async (task) => {
+        const { applyChoices, readChoices } = await import('/page/task-changes.js');
+        const tables = [{ name: 'people', selected: true, isSelected: false, missing: true }];
+        return applyChoices(task, readChoices(task, false), { tables, noun: 'table' });
+    }"""
+    await shop.tab.visit("#/tasks")
+    edited = await shop.tab.page.evaluate(untick, {"source": {"plugin": "sql"}, "streams": {"people": masked}})
+    assert edited["streams"] == {"people": masked | {"skip": True}}
+
+
 async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
     for start, end in (("01-01", "02-01"), ("03-01", "04-01"), ("05-01", "06-01")):
         months = {"field": "updated_at", "from": f"2024-{start}", "to": f"2024-{end}"}

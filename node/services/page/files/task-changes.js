@@ -155,14 +155,16 @@ function addTable(task, name) {
   if (hasSkips || !source.tables) setStream(task, name, { skip: false });
 }
 
-/** The settings of the table stay in the task, so that it has its masks if it is added again. */
+/** The settings of the table stay in the task, so that it has its masks if it is added again or returns. */
 function removeTable(task, name, isMissing) {
   const { source } = task;
   const { skip, ...settings } = getSettings(task, name) ?? {};
   const isListed = source.tables?.length > 1 && !source.tables.some(isPattern);
   const isSkippedByDefault = task.streams?.['*']?.skip
     && !Object.entries(task.streams).some(([pattern, other]) => isPattern(pattern) && other.skip === false);
-  if (isMissing || ((isListed || isSkippedByDefault) && Object.keys(settings).length === 0)) {
+  const staysOut = isListed || isSkippedByDefault;
+  const isUnneeded = isMissing ? staysOut || !settings.transform : staysOut && Object.keys(settings).length === 0;
+  if (isUnneeded) {
     if (source.tables?.length > 1) removeName(source, 'tables', name);
     delete task.streams?.[escapePattern(name)];
   } else setStream(task, name, { skip: true });
