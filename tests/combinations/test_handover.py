@@ -1,6 +1,6 @@
 """`collect copy` makes the first load of a case, and a task continues it. The history must not notice that.
 
-Each command takes seconds to start, so CI plays one case, and `make fuzz` plays more.
+Each command takes seconds to start, so CI plays one case, and `make fuzz` plays all.
 """
 
 import json
@@ -10,19 +10,25 @@ from typing import Any
 
 import pytest
 
-from tests.combinations.cases import PARTS, Case
+from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver
 from tests.combinations.mesh import TIMEOUT, Mesh
-from tests.combinations.outcomes import ends_early
-from tests.combinations.plan import plan_cases
 from tests.combinations.rounds import play_round
 from tests.combinations.sources import SOURCES
-from tests.combinations.test_combinations import CHOSEN, ROUNDS
+from tests.combinations.test_combinations import ROUNDS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
 from tests.plugins.tables.targets import TARGETS
 
-_FIXED_CASE = "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column"
+_CASES = (
+    "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column",
+    "sqlite full all-tables direct primary-key mask sqlite our-table delete add_column",
+    "jsonl incremental one-table direct no-key python iceberg our-table default",
+    "parquet full one-table direct no-key keep postgresql user-table default add_column",
+    "postgresql incremental one-table direct other-key rename duckdb user-table default edit_task",
+    "postgresql-changes incremental one-table direct primary-key filter delta our-table soft_delete",
+    "postgresql-changes incremental all-tables direct primary-key mask postgresql our-table default add_column",
+)
 
 
 class HandoverDriver(TaskDriver):
@@ -54,25 +60,15 @@ class HandoverDriver(TaskDriver):
         return done.stderr
 
 
-def choose_cases(sink: str) -> list[Case]:
-    cases = [Case.parse(CHOSEN or _FIXED_CASE)] if CHOSEN or not ROUNDS else plan_cases()
-    return [
-        case
-        for case in cases
-        if (case.sink, case.route) == (sink, "direct") and case.mode != "continuous" and not ends_early(case)
-    ]
-
-
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("sink", [*filter(choose_cases, PARTS["sink"])])
 def test_the_sink_equals_the_model_after_a_handover(
-    sink: str, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    cases = choose_cases(sink)
-    for name in sorted({SOURCES[case.source].server for case in cases} - {""}):
-        request.getfixturevalue(name)  # the threads of the cases must find the servers running
-    TARGETS[sink](request.getfixturevalue)
-    faults = play_round(cases, request.getfixturevalue, tmp_path_factory.mktemp(sink), HandoverDriver)
-    if faults:
-        pytest.fail("\n\n".join(f"COMBINATION='{case}'\n{fault}" for case, fault in faults.items()), pytrace=False)
+    cases = [*map(Case.parse, _CASES if ROUNDS else _CASES[:1])]
+    for case in cases:  # their threads must find the servers running
+        TARGETS[case.sink](request.getfixturevalue)
+        if server := SOURCES[case.source].server:
+            request.getfixturevalue(server)
+    if faults := play_round(cases, request.getfixturevalue, tmp_path_factory.mktemp("handover"), HandoverDriver):
+        pytest.fail("\n\n".join(f"{case}\n{fault}" for case, fault in faults.items()), pytrace=False)
