@@ -418,8 +418,9 @@ class TaskCreator:
     @handles
     async def _list_undelete_losses(self, call: ListUndeleteLosses) -> list[Loss]:
         reader = self._store.open_possibly_deleted_task(call.id)
-        commands = _build_undelete_commands(call.spec)
-        return self._list_losses(reader, decode_spec(call.spec), commands) if reader.desired.deleted else []
+        if not reader.desired.deleted or self._store.is_of_deleted_tenant(reader.group):
+            return []
+        return self._list_losses(reader, decode_spec(call.spec), _build_undelete_commands(call.spec))
 
     @handles
     async def _confirm_stored(self, call: ConfirmStored) -> bool:
