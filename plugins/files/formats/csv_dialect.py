@@ -134,13 +134,15 @@ class CsvDialect:
         escape = options.escape
         always = options.quoted_null
         marked = [text for text in options.null if not always or (escape and text.startswith(escape))]
-        self.nulls = frozenset(options.null if always else ())
+        self._null_spellings = {
+            NULL_SENTINEL + (text.removeprefix(escape) if escape else text): text for text in marked
+        }
+        self.nulls = frozenset(options.null if always else ()).union(self._null_spellings)
         self._unquoted: re.Pattern[str] | None = None
         if marked:
             separator = re.escape(self.delimiter)
             texts = "|".join(re.escape(text) for text in sorted(marked, key=len, reverse=True))
             self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={separator}))(?:{texts})(?={separator}|\r?$)", re.MULTILINE)
-            self.nulls |= {NULL_SENTINEL + (text.removeprefix(escape) if escape else text) for text in marked}
         self.is_plain = self._unquoted is None and self.delimiter == file_delimiter
 
     def insert_sentinels(self, text: str) -> str:
@@ -157,6 +159,10 @@ class CsvDialect:
             else value.replace(DELIMITER_SENTINEL, self.file_delimiter).replace(NULL_SENTINEL, "")
             for value in row
         ]
+
+    def spell_nulls(self, values: list[str]) -> list[str]:
+        """Return restored values with each null as the file spells it, for any use besides a record."""
+        return [self._null_spellings.get(value, value) for value in values] if self._null_spellings else values
 
 
 def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:

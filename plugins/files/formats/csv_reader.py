@@ -12,6 +12,7 @@ import io
 import itertools
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -70,7 +71,7 @@ class CsvReader(BlockReader):
     _parsed: tuple[list[list[str]], list[list[str]]]
     """The rows that begin at the position `_parsed_at`, before and after `_clean_rows`."""
     _row_numbers: dict[int, int]
-    """The id of each of those rows -> its line among them. It is filled for the first rejected row."""
+    """The id of each of those rows -> its line among them. It is filled only if a row or a line is rejected."""
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         options = self.options
@@ -117,7 +118,9 @@ class CsvReader(BlockReader):
         rows, error = self._parse_rows(count)
         chunk.size += self._text.get_offset() - before
         chunk.scanned += len(rows) + bool(error)
-        self._convert_rows(rows, chunk)
+        self._parsed = rows, self._clean_rows(rows)
+        self._row_numbers = self._number_rows() if error else {}  # before the casts replace the texts
+        self._convert_rows(self._parsed[1], chunk)
         if error:
             self._reject_line(error, chunk)
 
@@ -209,8 +212,9 @@ class CsvReader(BlockReader):
         if options.header is False and options.columns:
             return [], list(options.columns)
         header = self._read_first_row()
-        if options.header is None and csv_dialect.looks_like_data(header):
-            problem = f"the first line begins with {header[0].strip()}, but is read as the header"
+        names = self._dialect.spell_nulls(header)
+        if options.header is None and csv_dialect.looks_like_data(names):
+            problem = f"the first line begins with {names[0].strip()}, but is read as the header"
             self.warnings = [f"{self._name}: {problem}; if it is data, set header = false, otherwise header = true"]
         if options.header is False:
             self._text.rewind()
@@ -224,9 +228,9 @@ class CsvReader(BlockReader):
                     code="columns",
                 )
             return header, list(options.columns)
-        columns = [name or f"column_{index}" for index, name in enumerate(header, 1)]
+        columns = [name or f"column_{index}" for index, name in enumerate(names, 1)]
         if any(map(_UNDECODED.search, columns)):
-            problem = f"{self._name}: the header is {self._explain_undecodable(header)}"
+            problem = f"{self._name}: the header is {self._explain_undecodable(names)}"
             raise Permanent(problem, code="encoding")
         return header, number_repeated_names(columns)
 
@@ -272,7 +276,8 @@ class CsvReader(BlockReader):
         """Return the values of a column in the sample. Raises Permanent if there is no such column."""
         check_field_exists(field, self.columns, self._name)
         index = self.columns.index(field)
-        return [row[index] for row in sample if len(row) > index and row[index] not in self.options.null]
+        values = self._dialect.spell_nulls([row[index] for row in sample if len(row) > index])
+        return [value for value in values if value not in self.options.null]
 
     def _choose_layout(self, name: str, sample: Sequence[Sequence[str]]) -> ValueLayout:
         values = self._get_column_values(name, sample)
@@ -359,9 +364,6 @@ class CsvReader(BlockReader):
     def _convert_rows(self, rows: list[list[str]], chunk: ReadResult) -> None:
         columns = self.columns
         width = len(self.columns)
-        self._parsed = rows, self._clean_rows(rows)
-        self._row_numbers = {}
-        rows = self._parsed[1]
         if self._undecoded:
             rows = [row for row in rows if self._check_row_encoding(row, chunk)]
         good: list[list[Any]] = [row for row in rows if len(row) == width]
@@ -371,11 +373,10 @@ class CsvReader(BlockReader):
             chunk.count_ignored_records("the header again", good.count(self._header))
             good = [row for row in good if row != self._header]
         if (selection := self.selection) is not None and (keep := selection.keep) is not None:
-            index = self._index
-            before = good
-            good = [row for row in before if keep(row[index])]
-            if len(good) < len(before):
-                chunk.dropped += selection.count_dropped_records([row[index] for row in before if not keep(row[index])])
+            values = self._dialect.spell_nulls(list(map(itemgetter(self._index), good)))
+            good = list(itertools.compress(good, map(keep, values)))
+            if len(good) < len(values):
+                chunk.dropped += selection.count_dropped_records(list(itertools.filterfalse(keep, values)))
         if nulls := self._dialect.nulls:
 
             def replace_nulls(row: list[Any]) -> list[Any]:
@@ -402,9 +403,10 @@ class CsvReader(BlockReader):
             row += [None] * (width - len(row))
             return row
         if self._reports_rejects:
-            raw: Record = dict(zip(self.columns, row, strict=False))
+            values = self._dialect.spell_nulls(row)
+            raw: Record = dict(zip(self.columns, values, strict=False))
             if len(row) > width:
-                raw[EXTRA_FIELD] = row[width:]
+                raw[EXTRA_FIELD] = values[width:]
             self._add_rejected_row(
                 raw, f"{format_count(len(row), 'field')}, but there are {width} columns", "ragged", chunk, row=row
             )
@@ -414,8 +416,9 @@ class CsvReader(BlockReader):
         if _UNDECODED.search("".join(row)) is None:
             return True
         if self._reports_rejects:
-            raw = dict(zip(self.columns, map(_replace_undecoded_bytes, row), strict=False))
-            self._add_rejected_row(raw, self._explain_undecodable(row), "encoding", chunk, row=row)
+            values = self._dialect.spell_nulls(row)
+            raw = dict(zip(self.columns, map(_replace_undecoded_bytes, values), strict=False))
+            self._add_rejected_row(raw, self._explain_undecodable(values), "encoding", chunk, row=row)
         return False
 
     def _explain_undecodable(self, row: list[str]) -> str:
@@ -449,15 +452,18 @@ class CsvReader(BlockReader):
 
     def _locate_row(self, row: list[Any] | None) -> str:
         """Name the place of a row that was just parsed. None: the line after those rows."""
-        is_plain = self._input_file.is_plain
-        if not self._row_numbers:
-            raw_rows, rows = self._parsed
-            heights = (1 + is_plain * sum(value.count("\n") for value in raw if value) for raw in raw_rows)
-            self._row_numbers = dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
+        self._row_numbers = self._row_numbers or self._number_rows()
         number = self._row_numbers[id(row)]
-        if not is_plain:
+        if not self._input_file.is_plain:
             return f"record {self._parsed_at + number}"
         return self._name_line(self._parsed_at, number, self.line_end)
+
+    def _number_rows(self) -> dict[int, int]:
+        """Compute `_row_numbers`. The rows must not have been cast yet."""
+        is_plain = self._input_file.is_plain
+        raw_rows, rows = self._parsed
+        heights = (1 + is_plain * sum(value.count("\n") for value in raw if value) for raw in raw_rows)
+        return dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
 
 
 def number_repeated_names(names: Sequence[str]) -> list[str]:

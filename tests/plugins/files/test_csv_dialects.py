@@ -78,6 +78,29 @@ async def test_null_may_depend_on_quotes(tmp_path: Path, quoted: bool, expected:
     assert records[1] == {"id": "2", "a": "x", "b": "\n\n", "c": "a,,b"}
 
 
+async def test_a_null_text_keeps_its_spelling_in_the_header_and_in_dead_letters(tmp_path: Path) -> None:
+    data = b",EU,NA\n1,NA,2\n2,NA\n3,NA,caf\xe9\n"
+    records, rejected = await read_csv(tmp_path, data, null=["", "NA"], quoted_null=False)
+    assert records == [{"column_1": "1", "EU": None, "NA": "2"}]
+    assert rejected == [{"column_1": "3", "EU": "NA", "NA": "caf\ufffd"}, {"column_1": "2", "EU": "NA"}]
+
+
+async def test_an_unquoted_null_is_outside_of_every_range(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_bytes(b"code,n\nb,1\n,2\n")
+    request = make_request(mode="range", range=Range(field="code", from_="a", to="\uffff"), ranges=[("a", "\uffff")])
+    options = CsvSource.Options(path="x.csv", null=[""], quoted_null=False)
+    _, records, _ = await collect_run(CsvSource, options, tmp_path, request)
+    assert records == [{"code": "b", "n": "1"}]
+
+
+async def test_a_malformed_line_is_located_after_rows_with_types(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_bytes(b'id,tags\n1,"[1,\n2]"\n2,"x"y\n3,[]\n')
+    options = CsvSource.Options(path="x.csv", types={"id": "integer", "tags": "json"})
+    _, records, rejected = await collect_run(CsvSource, options, tmp_path)
+    assert records == [{"id": 1, "tags": [1, 2]}, {"id": 3, "tags": []}]
+    assert [letter.reason.partition(":")[0] for letter in rejected] == ["x.csv, line 4"]
+
+
 async def test_short_rows_are_filled_if_the_task_says_so(tmp_path: Path) -> None:
     data = b"id,town,note\n1,Ulm\n2\n"
     assert await read_csv(tmp_path, data) == ([], [{"id": "1", "town": "Ulm"}, {"id": "2"}])
