@@ -267,6 +267,12 @@ async def test_a_server_without_range_requests_is_read(site: FakeApi, suffix: st
     assert records == ROWS
 
 
+async def test_a_manifest_behind_a_url_is_not_read_in_place_of_its_files(site: FakeApi) -> None:
+    site.handler = make_file_handler(b'{"complete": true, "parts": [{"file": "a.jsonl"}]}\n')
+    with pytest.raises(Permanent, match="not from a web server"):
+        await collect_records(JsonlSource, site, path=site.build_url("/out/_manifest.json"))
+
+
 async def test_a_file_without_a_version_is_not_resumed(site: FakeApi) -> None:
     site.handler = make_file_handler(CSV, parts=False)
     source = CsvSource()
