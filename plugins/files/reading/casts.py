@@ -5,7 +5,7 @@ import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple
 
 from collect_node.plugin import Field, InvalidOption, ordering, parse_type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json, to_text
@@ -18,8 +18,11 @@ DOMAINS: dict[str, int] = {
     **dict.fromkeys(("date", "datetime", "timestamp"), ordering.INSTANT),
 }
 """The types whose values may be written in several layouts, and the domain of their values."""
-
-_PLAIN_WORDS = get_args(get_args(ColumnType)[0])
+_SHORT_NUMBERS = {
+    types.INT64: re.compile(r"(?:-?[0-9]+\n)*+"),
+    types.FLOAT64: re.compile(r"(?:-?[0-9]+(?:\.[0-9]+)?\n)*+"),
+}
+"""The lines of a column that Python parses as `build_converter` does."""
 
 
 class Cast(NamedTuple):
@@ -66,7 +69,8 @@ class Cast(NamedTuple):
             shown = repr(to_text(value)[:100])
             if self.kind == "date" and "rounded" in str(error):
                 return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")
-            if self.kind in _TYPE_DESCRIPTIONS:
+            exceeds_type = "out of range" in str(error) or ("rounded" in str(error) and self.kind != "integer")
+            if self.kind in _TYPE_DESCRIPTIONS and not exceeds_type:
                 return ValueError(f"{shown} is not {_TYPE_DESCRIPTIONS[self.kind]}")
             return ValueError(f"{shown} does not fit into {self.kind}: {error}")
 
@@ -121,8 +125,6 @@ def get_domain(name: str) -> int:
 def build_declared_cast(name: str, layout: formats.ValueLayout) -> Cast:
     """Build the cast to a type of the option `types`. It gives values in JSON form."""
     is_standard = layout is formats.STANDARD
-    if name in _PLAIN_WORDS and name != "date":
-        return build_cast(name, layout)._replace(is_standard=is_standard)  # type: ignore[arg-type]  # checked above
     target = parse_type(name)
     domain = get_domain(name)
     convert = build_converter(target)
@@ -142,7 +144,17 @@ def build_declared_cast(name: str, layout: formats.ValueLayout) -> Cast:
         return parse(text)
 
     chosen = parse if is_standard else parse_layout
-    return Cast(name, functools.lru_cache(1 << 16)(chosen) if domain == ordering.INSTANT else chosen, None, is_standard)
+    if domain == ordering.INSTANT:
+        chosen = functools.lru_cache(1 << 16)(chosen)
+    has_short_form = is_standard and target in _SHORT_NUMBERS
+    return Cast(name, chosen, functools.partial(_parse_short_numbers, target) if has_short_form else None, is_standard)
+
+
+def _parse_short_numbers(target: types.Type, texts: Sequence[str]) -> list[Any]:
+    """Parse a column in which all numbers are too short to be rounded or out of range. Raises ValueError otherwise."""
+    if max(map(len, texts)) > FLOAT_DIGITS or not _SHORT_NUMBERS[target].fullmatch("\n".join([*texts, ""])):
+        raise ValueError
+    return list(map(int if target == types.INT64 else float, texts))
 
 
 def _standardize_number(layout: formats.ValueLayout, text: str) -> str:

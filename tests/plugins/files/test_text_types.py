@@ -20,7 +20,9 @@ from plugins.files.formats import csv as csv_format
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
+from plugins.files.reading.casts import build_declared_cast
 from plugins.files.reading.inference import NULL_TEXTS, infer_text_type
+from plugins.formats import STANDARD
 from plugins.mongodb.types import DocumentEncoder
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 from tests.plugins.sample_data import DATA, make_request, needs_data
@@ -122,6 +124,28 @@ async def test_options_override_the_inference(tmp_path: Path) -> None:
     }
     with pytest.raises(InvalidOption, match="'money' is not a type"):
         CsvSource.Options(path="x.csv", types={"a": "money"})
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "reason"),
+    [
+        ("integer", "1.5", "is not a whole number"),
+        ("integer", "99999999999999999999", "does not fit into integer: it is out of range"),
+        ("number", "9007199254740993", "does not fit into number: it would be rounded"),
+        ("timestamp", "2024-01-02T03:04:05.123456789Z", "does not fit into timestamp: it would be rounded"),
+    ],
+)
+def test_a_value_beyond_its_declared_type_gets_the_true_reason(kind: str, text: str, reason: str) -> None:
+    (error,), _ = build_declared_cast(kind, STANDARD).convert_column([text])
+    assert str(error) == f"{text!r} {reason}"
+
+
+@pytest.mark.parametrize("kind", ["integer", "number"])
+def test_a_column_of_numbers_is_parsed_as_its_single_values_are(kind: str) -> None:
+    cast = build_declared_cast(kind, STANDARD)
+    assert cast.parse_all is not None
+    for text in ("7", "007", "-0", "-1.50", "00.1", "1\n2", "1_0", "\N{FULLWIDTH DIGIT ONE}", "", "9" * 15, "9" * 19):
+        assert repr(cast.convert_column([text])) == repr(cast._replace(parse_all=None).convert_column([text]))
 
 
 async def test_the_sample_reaches_the_ends_of_files(tmp_path: Path) -> None:
