@@ -58,15 +58,20 @@ def choose_on_delete(option: OnDelete | None, *, changes: bool) -> OnDelete:
     return option or ("delete" if changes else "keep")
 
 
-def check_table_options(table: str, words: Mapping[str, str], internal_prefix: str) -> None:
+def check_table_options(table: str, type_names: Mapping[str, str], internal_prefix: str) -> None:
     """Raise InvalidOption for the options `table` and `types`."""
     if table.startswith(internal_prefix) or not table.isprintable():
         raise InvalidOption("table", "is not a valid name", allowed=f"a name without the prefix {internal_prefix}")
-    for word in words.values():
+    check_type_names(type_names)
+
+
+def check_type_names(type_names: Mapping[str, str]) -> None:
+    """Raise InvalidOption if the option `types` has a word that is not a type."""
+    for field, name in type_names.items():
         try:
-            types.parse_type(word)
+            types.parse_type(name)
         except ValueError:
-            raise InvalidOption("types", f"has no type {word!r}", allowed=types.TYPE_WORDS) from None
+            raise InvalidOption("types", f"{field}: {name[:100]!r} is not a type", allowed=types.TYPE_WORDS) from None
 
 
 def find_ignored_deletes(on_delete: OnDelete | None, usage: PluginUsage) -> Iterator[OptionProblem]:

@@ -27,6 +27,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import about
+from collect_node.plugin.tables import check_type_names
 from plugins.files.formats import parquet_columns
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ class CallerSinkOptions(PluginOptions, kw_only=True):
     types: Annotated[dict[str, str], about("The types of columns.", {"price": "decimal(12,2)"})] = {}
 
     def __post_init__(self) -> None:
-        parquet_columns.check_type_names(self.types)
+        check_type_names(self.types)
 
 
 class CallerSink(Sink[CallerSinkOptions]):

@@ -29,6 +29,7 @@ from collect_node.plugin.options import (
 from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
     OnDeleteOption,
+    check_type_names,
     find_ignored_deletes,
 )
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
@@ -117,11 +118,7 @@ class LakeSinkOptions(LakeOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_partition(self.partition)
-        for name, text in self.types.items():
-            try:
-                types.parse_type(text)
-            except ValueError:
-                raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
+        check_type_names(self.types)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)

@@ -12,7 +12,8 @@ from typing import Annotated, Literal
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.files.reading.casts import check_type_names, get_domain
+from collect_node.plugin.tables import check_type_names
+from plugins.files.reading.casts import get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text_encoding

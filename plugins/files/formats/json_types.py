@@ -4,13 +4,8 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 from collect_node.plugin import CollectContext, Record, Rejected, Schema, about, ordering
-from plugins.files.reading.casts import (
-    Cast,
-    build_declared_cast,
-    check_type_names,
-    declare_fields,
-    get_domain,
-)
+from collect_node.plugin.tables import check_type_names
+from plugins.files.reading.casts import Cast, build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.source import FileOptions, ReadResult, SegmentReader
 from plugins.formats import STANDARD
 from plugins.selection import choose_layout

@@ -7,13 +7,12 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 """
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, Schema, Type, types
-from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.values import convert_value
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
@@ -28,15 +27,6 @@ class StoredColumns(NamedTuple):
 
     schema: Schema
     large: frozenset[str] = frozenset()
-
-
-def check_type_names(named: Mapping[str, str]) -> None:
-    """Raise InvalidOption if the option `types` has a word that is not a type."""
-    for name, text in named.items():
-        try:
-            types.parse_type(text)
-        except ValueError:
-            raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
 
 
 def parse_columns(columns: Sequence[str]) -> StoredColumns:

@@ -26,6 +26,7 @@ from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import about
+from collect_node.plugin.tables import check_type_names
 from plugins.files.formats import parquet_columns
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
@@ -56,7 +57,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        parquet_columns.check_type_names(self.types)
+        check_type_names(self.types)
 
 
 class ParquetPart(PartWriter):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
-from collect_node.plugin import Field, InvalidOption, ordering, parse_type, types
+from collect_node.plugin import Field, ordering, parse_type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json, to_text
 from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
 from plugins import formats
@@ -101,15 +101,6 @@ def build_cast(kind: ColumnType, layout: formats.ValueLayout) -> Cast:
             return Cast(kind, from_json)
         case _:
             return Cast(kind, str)
-
-
-def check_type_names(names: Mapping[str, str]) -> None:
-    """Raise InvalidOption if the option `types` has a word that is not a type."""
-    for field, name in names.items():
-        try:
-            parse_type(name)
-        except ValueError:
-            raise InvalidOption("types", f"{field}: {name[:100]!r} is not a type", allowed=types.TYPE_WORDS) from None
 
 
 def declare_fields(names: Mapping[str, str]) -> dict[str, Field]:

@@ -53,6 +53,7 @@ from collect_node.plugin.runs import (
 from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
     OnDeleteOption,
+    check_type_names,
     choose_on_delete,
     find_ignored_deletes,
 )
@@ -158,11 +159,7 @@ class SqlSinkOptions(SqlTableOptions):
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
         self.check_schema(self.schema)
-        for word in self.types.values():
-            try:
-                parse_type(word)
-            except ValueError:
-                raise InvalidOption("types", f"has no type {word!r}", allowed=TYPE_WORDS) from None
+        check_type_names(self.types)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)

@@ -240,9 +240,9 @@ async def test_an_infinite_number_does_not_become_null(postgres: ScratchDatabase
     ("options", "message"),
     [
         ({"table": "a\nb"}, r"table: 'a\nb' is not a valid"),
-        ({"table": "t", "types": {"a": "int"}}, "types: has no type 'int'"),
+        ({"table": "t", "types": {"a": "int"}}, "types: a: 'int' is not a type"),
         *(
-            ({"table": "t", "types": {"a": kind}}, "types: has no type")
+            ({"table": "t", "types": {"a": kind}}, f"types: a: {kind[:100]!r} is not a type")
             for kind in (
                 "decimal(1,1) CHECK(f())",
                 "text(1)--",
