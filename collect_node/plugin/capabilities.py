@@ -223,7 +223,7 @@ class WritesFiles(Capability):
         Args:
             roots: The folders of the node.
             path: The sink's option `path`.
-            at: (0, 0) for the first piece, then the `next` of the previous one.
+            resume_from: (0, 0) for the first piece, then the `next` of the previous one.
             seen: "" for the first piece, then the `seen` of the previous one. Use it to notice a replaced result.
 
         """

@@ -51,7 +51,8 @@ _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
 _SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
-"""A task that hides fields needs a record of its first columns, and one with expressions the start of its run."""
+"""Options of transforms that rule out bulk scheduling. A task that hides fields must record its first columns, and an
+expression may need the start time of the run."""
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
 

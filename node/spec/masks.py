@@ -123,7 +123,10 @@ def _narrow_option(part: tuple[str, str], winner: PluginTable, loser: PluginTabl
 
 
 def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[PluginTable]) -> bool:
-    """A step that only the winner has edited is not, and no function is called twice."""
+    """Check whether a step of the loser must be added to the winner's transforms, because it may hide fields.
+
+    It is left out if the winner calls the same function, or has edited the step and it does not declare `masks`.
+    """
     if step["plugin"] == "fields" or (step["plugin"] == "schema" and step.get("new_fields") != "discard"):
         return False
     function = get_function_name(step)

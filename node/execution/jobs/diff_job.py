@@ -37,7 +37,7 @@ from state.facts import make_shard_key, split_shard_key
 RESULT_BYTES = 3 << 20
 MIN_SHARD_BYTES = 1 << 10
 MAX_SHARD_BYTES = 400 << 10
-"""The keys in the results of all shards, and of one. Each replica stores them, and they must fit into a message."""
+"""Bytes of the listed keys: in all shards together, and the bounds for one. Each replica stores these results."""
 MAX_PASSES = 3
 """How often a shard is compared without any repair, if it has more candidates than can be checked at once."""
 MAX_ASKED_SITES = 16
@@ -49,7 +49,7 @@ RESTORED_ROWS = (
 
 
 class DiffJob:
-    """One job of a companion. `describe_error` takes an error and its step, and returns a text without secrets."""
+    """One job of a comparison. `describe_error` takes an error and its step, and returns a text without secrets."""
 
     def __init__(
         self, plugins: JobPlugins, emit: Callable[[JobReport], None], describe_error: Callable[[Exception, str], str]

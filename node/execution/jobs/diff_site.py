@@ -108,7 +108,7 @@ class SiteSubject(Subject):
 
 
 async def _await_step(step: Callable[[], Awaitable[bytes]]) -> bytes:
-    """The whole comparison can be interrupted already."""
+    """Await the step as it is, because the comparison as a whole already runs in `wait_interruptibly`."""
     return await step()
 
 
@@ -146,7 +146,7 @@ class SiteRows(StreamRows):
         return self._site.source.unread_columns
 
     async def count_source(self, part: RowSelection) -> int:
-        del part  # a site has a single one
+        del part  # each stream of a site is one shard
         reply = await self._site.send_request(calls.CountRows())
         self.rejected = (reply.task.rejected, _REJECTION)
         return reply.count

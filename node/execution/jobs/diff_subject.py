@@ -19,7 +19,7 @@ from node.spec.companions import read_comparison
 POLL_SECONDS = 0.25
 STALL_SECONDS = 120.0
 CATCH_UP_SECONDS = 3600.0
-"""A wait for the task ends if it makes no checkpoint for the first time, and at the latest after the second."""
+"""A wait for the task ends after `STALL_SECONDS` without a checkpoint, and at the latest after `CATCH_UP_SECONDS`."""
 LOAD_SECONDS = 20.0
 """How long a comparison waits for a table that is being loaded."""
 CLOCK_MARGIN = 0.5

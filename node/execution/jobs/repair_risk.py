@@ -74,7 +74,7 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
         identity = decode_identity(content.history.identity)
         if content.is_foreign or await has_added_rows(sink, task, copied_rows):
             return True
-        warnings = plugins.notices.warnings  # another one means that the fingerprint cannot be read
+        warnings = plugins.notices.warnings  # a new warning means that the fingerprint cannot be read
         return await is_copy_edited(plugins, sink, content, identity) or plugins.notices.warnings != warnings
     finally:
         await sink.shutdown()

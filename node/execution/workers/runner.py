@@ -150,7 +150,7 @@ class Runner:
             setup=setup,
             emit=self._on_job_report,
             on_progress=self._on_bundle_progress,
-            on_prompt=self._nonblocking_plugins.add,
+            on_nonblocking=self._nonblocking_plugins.add,
             log=log,
             counters=self._counters,
             ask=ask,

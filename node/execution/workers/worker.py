@@ -138,7 +138,7 @@ class NodeConnection(asyncio.Protocol):
 
     async def _run_job(self, job_run: JobRun) -> None:
         if job_run.job.key.kind == "solo" and self._host.turn.is_over():
-            await self._host.turn.yield_turn()  # it can only be prompt in a turn of its own
+            await self._host.turn.yield_turn()  # `ran_without_waiting` needs a turn that is not over
         await job_run.run()
 
     async def _run_bundle(self, run: BundleRun) -> None:

@@ -58,13 +58,14 @@ _ACTIVITIES: dict[str, Activity] = {
 class WorkerOwner:
     """What workers need from the runner.
 
-    `emit` receives the reports of all jobs, and `on_prompt` each `JobReported.prompt`. `ask` answers plugins' calls.
+    `emit` receives the reports of all jobs, and `on_nonblocking` each `JobReported.nonblocking_plugins`. `ask` answers
+    the calls of plugins.
     """
 
     setup: WorkerSetup
     emit: Callable[[JobReport], None]
     on_progress: Callable[[BundleProgress], None]
-    on_prompt: Callable[[tuple[str, ...]], None]
+    on_nonblocking: Callable[[tuple[str, ...]], None]
     log: Callable[..., None]
     counters: PluginCounters
     ask: Ask | None
@@ -210,9 +211,9 @@ class Worker(asyncio.Protocol):
             return
         for message in self._frames.feed(data):
             match message:
-                case JobReported(report, prompt):
-                    if prompt:
-                        self._owner.on_prompt(prompt)
+                case JobReported(report, nonblocking_plugins):
+                    if nonblocking_plugins:
+                        self._owner.on_nonblocking(nonblocking_plugins)
                     self._on_report(report)
                 case BundleProgress():
                     self._on_bundle_progress(message)

@@ -85,10 +85,10 @@ class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A job's progress or its end. `prompt`: the names of its plugins, if `JobRun.ran_without_waiting` is set."""
+    """A job's progress or its end. `nonblocking_plugins`: the names of its plugins, if it `ran_without_waiting`."""
 
     report: JobReport
-    prompt: tuple[str, ...] = ()
+    nonblocking_plugins: tuple[str, ...] = ()
 
 
 class PluginLogged(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -278,9 +278,13 @@ def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Itera
 def read_batches(file: pq.ParquetFile, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
     """Yield the rows of a file in batches of a limited size."""
     for number in range(file.num_row_groups):
-        group = file.metadata.row_group(number)
-        rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-        yield from file.iter_batches(rows, [number], columns, use_threads=False)
+        yield from _read_group_batches(file, number, columns)
+
+
+def _read_group_batches(file: pq.ParquetFile, number: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
+    group = file.metadata.row_group(number)
+    rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+    yield from file.iter_batches(rows, [number], columns, use_threads=False)
 
 
 def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) -> Iterator[pa.Table]:
@@ -299,8 +303,7 @@ def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) 
         group = file.metadata.row_group(number)
         limits = None if index is None else group.column(index).statistics
         if limits is None or limits.null_count != 0 or not limits.has_min_max or _overlaps_selection(limits, selection):
-            rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-            yield from map(pa.table, file.iter_batches(rows, [number], use_threads=False))
+            yield from map(pa.table, _read_group_batches(file, number, None))
 
 
 def _overlaps_selection(limits: pq.Statistics, selection: RowSelection) -> bool:

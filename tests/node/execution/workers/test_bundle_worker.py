@@ -57,7 +57,7 @@ class InlineSink(BlockingFileSink):
 
 
 def registry() -> Registry:
-    loop.TURN_SECONDS = 1e9  # a busy machine must not decide what is prompt
+    loop.TURN_SECONDS = 1e9  # a busy machine must not decide which jobs count as nonblocking
     plugins = Registry()
     plugins.add("source", "count", UnacknowledgedSource)
     plugins.add("sink", "file", BlockingFileSink)
