@@ -114,7 +114,8 @@ class SpecCache(msgspec.Struct, frozen=True):
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
         has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
-        has_references = has_references or (b"?" in data and bool(list_credential_warnings(spec)))
+        if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
+            return None
         large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
         return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
 

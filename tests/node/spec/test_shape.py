@@ -38,6 +38,7 @@ LINES = [
     make_task_line(**HTTP),
     make_task_line(**HTTP, headers={"X-Key": {"secret": "known"}}),
     make_task_line(**HTTP, headers={"X-Key": {"secret": "unknown"}}).replace(b"secret", b"\\u0073ecret"),
+    make_task_line(**HTTP, auth={"type": "login", "url": "https://me:pw@example.org/login"}),
     make_task_line(plugin="csv", path="https://example.org/a.csv"),
     make_task_line(plugin="csv", path="../a.csv"),
     make_task_line()[:-1],
@@ -54,7 +55,7 @@ def check_or_get_errors(checker: SpecChecker, text: bytes) -> Any:
 
 def test_the_result_for_a_line_does_not_depend_on_the_previous_line() -> None:
     alone = {text: check_or_get_errors(SpecChecker(REGISTRY, CONTEXT), text) for text in LINES}
-    assert sum(isinstance(result, list) for result in alone.values()) == 10
+    assert sum(isinstance(result, list) for result in alone.values()) == 11
     for pair in itertools.product(LINES, repeat=2):
         checker = SpecChecker(REGISTRY, CONTEXT)
         assert [check_or_get_errors(checker, text) for text in pair] == [alone[text] for text in pair]
