@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from time import monotonic
@@ -403,11 +404,16 @@ class AsyncClient(Connection):
     async def iter_tasks(
         self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
     ) -> AsyncIterator[Task]:
-        """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters."""
+        """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters.
+
+        If a part of the mesh does not answer, a warning is logged to the logger `collect_node`.
+        """
         states = _list_strings(state)
         cursor = None
         while True:
             page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
+            if page.partial:
+                logging.getLogger("collect_node").warning("%s", page.explain_missing())
             for task in page.items:
                 yield task
             if (cursor := page.next) is None:

@@ -662,6 +662,11 @@ class TaskPage(ResultPage, kw_only=True):
 
     items: list[Task]
 
+    def explain_missing(self) -> str:
+        """Say which part of the mesh is absent from a `partial` page."""
+        slots = f"{len(self.missing):,} of the slots, such as {self.missing[0]}"
+        return f"tasks may be missing: no node answered for {slots}; try again when all nodes answer"
+
 
 class DeadLetterPage(ResultPage, kw_only=True):
     """A page of dead letters."""

@@ -373,6 +373,8 @@ def _control_by_filter(request: ControlRequest) -> int:
     if not selection.yes:
         page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
+        if page.partial:
+            print_warning(page.explain_missing())
         if not (page.items or page.next):
             print("no task matches")
             return OK

@@ -96,8 +96,7 @@ def list_tasks(
     if page.unsorted:
         print("too many tasks match to sort them all; filter them to see the right order", file=sys.stderr)
     if page.missing:
-        slots = f"{format_count(len(page.missing), 'slot')} ({', '.join(page.missing[:10])})"
-        print(f"tasks may be missing: no node answered for {slots}", file=sys.stderr)
+        print(page.explain_missing(), file=sys.stderr)
 
 
 async def _fetch_tasks(client: AsyncClient, limit: int, filters: dict[str, Any]) -> TaskPage:

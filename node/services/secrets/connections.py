@@ -3,7 +3,7 @@
 import contextlib
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import msgspec
@@ -52,6 +52,8 @@ MAX_CONNECTIONS_PER_TENANT = 200
 MAX_CONCURRENT_TESTS = 4
 """Tests of one tenant's connections on one node."""
 MAX_NAMED_TASKS = 20
+DEPENDENTS_TIMEOUT = 5.0
+"""Seconds that each node has to name the tasks whose copies a change would replace."""
 _STOP_WARNING = (
     "the incremental ones stop until `collect run TASK --full-refresh`. To keep their cursors, add the old URL again, "
     "and then the new one with --same-database"
@@ -249,7 +251,7 @@ class ConnectionRoutes:
             return info, []
         if same_database or last.place == info.place:
             return replace(info, fingerprint=last.fingerprint, moved_ms=last.moved_ms), []
-        if not confirmed and (copying := await self._list_dependent_tasks(key, only_full_copies=True)):
+        if not confirmed and (copying := await self._list_copying_tasks(key)):
             effect = (
                 f"{info.name} would lead to another database, and the next runs of these tasks would replace the rows "
                 f"that they have copied from {last.url}: {copying}"
@@ -282,14 +284,22 @@ class ConnectionRoutes:
             connection=info, nodes=change.nodes, failed=change.failed, pending=change.pending, warnings=warnings
         )
 
-    async def _list_dependent_tasks(self, key: str, *, only_full_copies: bool = False) -> str:
-        names = (await self._find_dependent_tasks([key], only_full_copies=only_full_copies))[key]
-        return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
+    async def _list_dependent_tasks(self, key: str) -> str:
+        return _format_task_names((await self._find_dependent_tasks([key]))[key])
 
-    async def _find_dependent_tasks(
-        self, keys: list[str], *, only_full_copies: bool = False
-    ) -> dict[str, tuple[str, ...]]:
-        call = MapDependentTasks(keys, only_full_copies)
+    async def _list_copying_tasks(self, key: str) -> str:
+        """Name the tasks that hold a full copy of the connection's data. A node that does not answer may have some."""
+        call = MapDependentTasks([key], only_full_copies=True)
+        names = set[str]()
+        for node, outcome in await self._host.collect_outcomes(call, within=DEPENDENTS_TIMEOUT):
+            if isinstance(outcome, Exception):
+                names.add(f"any task of the node {node} (it does not answer)")
+            else:
+                names.update(outcome[key])
+        return _format_task_names(sorted(names))
+
+    async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
+        call = MapDependentTasks(keys, only_full_copies=False)
         answers = [answer for answer in (await self._host.ask_live_nodes(call)).values() if answer]
         users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
         return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
@@ -378,3 +388,7 @@ def _hide_input() -> Iterator[None]:
     except InvalidOption as error:
         item = ProblemItem(pointer=f"/{error.field}", message=error.message, allowed=error.allowed, remedy=error.remedy)
         raise build_validation_error([item], "the connection") from None
+
+
+def _format_task_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)

@@ -419,6 +419,8 @@ class TaskControls:
 
         while True:
             page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
+            if page.partial and page.explain_missing() not in warnings:
+                warnings.append(page.explain_missing())
             changes = (change_task(task) for task in page.items if is_selected(task, action, selection.state))
             for result in await asyncio.gather(*changes, return_exceptions=True):
                 if isinstance(result, Task):
@@ -435,6 +437,8 @@ class TaskControls:
         cursor = None
         while True:
             page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
+            if page.partial:
+                losses.append(Loss(effect=f"not all losses are known, because {page.explain_missing()}"))
             tasks = [task for task in page.items if is_selected(task, action, selection.state)]
             if action == "delete":
                 tasks = [task for task in tasks if task.dead_letters or "sites" in task.spec or task.tenant == UPSTREAM]
