@@ -249,6 +249,8 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
     spec = plugins.spec
     history = await sink.read_history(task)
     identity = decode_identity(history.identity)
+    if identity and _is_unused_claim(job, past, history, identity) and not (await sink.read_content(task)).has_records:
+        identity = None
     missing = ""
     has_leftovers = False
     own = identity is None or identity.belongs_to_task(past) or past.accept_sink
@@ -267,6 +269,16 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
         deduplicates=merges_keys or not plugins.replayable,
         replayable=plugins.replayable,
     )
+
+
+def _is_unused_claim(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
+    """Check whether an earlier task with this id has stored its identity, but has never published.
+
+    A `collect copy` leaves that behind for a table that fails. Its generation must be lower too: the sink then cannot
+    take its commits for those of this task, and of two tasks that begin at the same time one is still stopped.
+    """
+    is_earlier = identity.created_ms < past.created_ms[0] and identity.generation < job.generation
+    return is_earlier and not history.run and not identity.belongs_to_task(past)
 
 
 async def _find_missing_records(plugins: JobPlugins, sink: Verifiable, task: str, *, accept: bool) -> str:
