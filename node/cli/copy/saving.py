@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import os
 import shlex
 import tomllib
@@ -18,6 +19,11 @@ from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
+
+CONNECTION_HINT = (
+    "A connection needs no restart and no separate secret: run `collect connections add NAME URL`, and repeat this "
+    "command with NAME in place of the URL."
+)
 
 
 def relate_paths(draft: DraftTask) -> dict[str, Path]:
@@ -48,11 +54,14 @@ def list_mesh_steps(
     `receipt`: that of the copy which the task continues. `is_renamed`: the copy has run, but under another name.
     """
     steps = []
-    shortcuts = []
+    private_hosts: dict[str, list[str]] = {}
     draft.table["source"].pop("temporary_slot", None)  # with it, each restart of a node would load all tables again
+    if "default" not in roots:
+        steps.append("Start a node with `collect-node`, unless one is running")
     for root, folder in roots.items():
         declaration = f'declare [roots.{root}] path = "{folder.as_posix()}" in node.toml'
         steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
+    credentials = []
     for role in ("source", "sink"):
         table = draft.table[role]
         if connection := table.get("connection"):
@@ -62,14 +71,14 @@ def list_mesh_steps(
             continue
         host = find_host(table)
         if private := list_private_addresses(host):
-            setting = f"[network] allow = {private}".replace("'", '"')
-            steps.append(f"Allow the address of {host} in node.toml, and restart the node: {setting}")
-            shortcuts.append(
-                "A connection needs no restart and no separate secret: run `collect connections add NAME URL`, "
-                "and repeat this command with NAME in place of the URL."
-            )
+            private_hosts[str(host)] = private
         for secret in sorted(find_secret_names([table])):
-            steps.append(f"Store the credential: collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
+            credentials.append(f"collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
+    if private_hosts:  # in one step, because a second line `allow` would take the place of the first
+        allowed = json.dumps(list(dict.fromkeys(itertools.chain(*private_hosts.values()))))
+        hosts = " and ".join(private_hosts)
+        steps.append(f"Allow the address of {hosts} in node.toml, and restart the node: [network] allow = {allowed}")
+    steps += [f"Store the credential: {command}" for command in credentials]
     for secret in sorted(find_secret_names([draft.table.get("transform"), draft.table.get("streams")])):
         steps.append(f"Store the value that the command has used, or its hashes change: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
@@ -82,7 +91,7 @@ def list_mesh_steps(
     elif receipt and not receipt.mesh and "path" in draft.table["sink"] and "://" not in draft.table["sink"]["path"]:
         steps.append("If the node is on another host, first copy the sink there, including its hidden files")
     steps += _list_submit_steps(draft, file, receipt)
-    return [*(f"  - {step}" for step in dict.fromkeys(steps)), *shortcuts[:1]]
+    return [*(f"  - {step}" for step in dict.fromkeys(steps)), *([CONNECTION_HINT] if private_hosts else [])]
 
 
 def _list_submit_steps(draft: DraftTask, file: Path, receipt: Receipt | None) -> list[str]:

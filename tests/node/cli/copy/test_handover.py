@@ -14,6 +14,8 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
+from collect_node.schema.losses import Loss
+from node.cli.copy.receipts import list_saved_tasks, read_receipt, write_receipt
 from tests.node.cli.copy.conftest import COMMAND, read_result, run_copy
 from tests.node.cli.copy.test_follow import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
@@ -96,6 +98,7 @@ def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
     saved = Path("logs.toml").read_text()
     Path("logs.toml").write_text(saved.replace("logs/*", "logs/2"))
     assert "changed after --save (source)" in collect("submit", "logs.toml", code=2)
+    assert "changed after --save (source)" in collect("task", "apply", "logs.toml", "--plan", code=2)
     Path("logs.toml").write_text(saved.replace("[sink]", '[sink]\ndelimiter = ";"'))
     assert "changed after --save (sink)" in collect("submit", "logs.toml", code=2)
     Path("logs.toml").write_text(f'schedule = "every 24h"\n{saved}')
@@ -113,6 +116,47 @@ def test_a_task_replaces_a_full_copy_without_a_refresh(name: str, sink: str) -> 
     Path(f"{name}.csv").write_text("id,version\n3,3\n")
     follow_steps(f"{name}.csv", sink, "--set", "schedule=every 24h", "--save", f"{name}.toml")
     assert read_rows(sink, name * sink.endswith(".db")) == [(3, 3)]
+
+
+def test_a_dry_run_foresees_the_handover_and_its_question() -> None:
+    change_shop("asks.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    copy = ("asks.db", "asks-copy.db", "--incremental", "id")
+    read_result(*copy)
+    collect("copy", *copy, "--save", "asks.toml")
+    assert "takes over from `collect copy`, and continues" in collect("submit", "asks.toml", "--plan")
+    (path,) = list_saved_tasks("asks")
+    receipt = read_receipt(path)
+    assert receipt is not None
+    receipt.losses = [Loss(effect="rows would be dropped")]  # as after --follow without --keep-slot
+    write_receipt(path, receipt)
+    plan = collect("task", "apply", "asks.toml", "--plan", "--reload", code=1)
+    assert "takes over from `collect copy`" in plan
+    assert "rows would be dropped" in plan
+    assert "rows would be dropped" in collect("task", "apply", "asks.toml", code=2)
+    assert read_receipt(path) == receipt
+
+
+def test_the_steps_start_a_node_and_allow_both_hosts_in_one_line() -> None:
+    steps = collect("copy", "postgresql://me@10.0.0.1/shop", "postgresql://me@10.0.0.2/dwh", "--save", "hosts.toml")
+    assert "Start a node" in steps
+    assert re.findall(r"allow = (.*)", steps) == ['["10.0.0.1", "10.0.0.2"]']
+
+
+def test_a_table_that_failed_in_an_earlier_command_can_be_added_to_the_task() -> None:
+    change_shop("retry.db", "CREATE TABLE tags (id INTEGER PRIMARY KEY, version); INSERT INTO tags VALUES (1, 1)")
+    for table in ("orders", "users"):
+        change_shop("retry.db", f"CREATE TABLE {table} AS SELECT 1 AS id, 'DE' AS country")
+    copy: tuple[str, ...] = ("retry.db", "retry-copy.db", "--where", "country = 'DE'")
+    read_result(*copy, code=3)
+    copy += ("--table", "orders", "--table", "users")
+    read_result(*copy)
+    collect("copy", *copy, "--set", "schedule=every 24h", "--save", "retry.toml")
+    collect("submit", "retry.toml")
+    saved = Path("retry.toml").read_text()
+    Path("retry.toml").write_text(saved.replace("country = 'DE'", "id > 0") + "[streams.tags]\nskip = false\n")
+    collect("task", "apply", "retry.toml")
+    collect("run", "retry", "--wait")
+    assert read_rows("retry-copy.db", "tags") == [(1, 1)]
 
 
 def test_two_copies_of_one_source_get_two_names() -> None:
