@@ -103,12 +103,12 @@ from state.commands import (
 MAX_REPLAY_BYTES = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
 STARTS_OVER_WARNING = (
-    "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
-    "cursor and coverage, and what it publishes replaces everything collected before, even with upsert in most sinks"
+    "the edit changes {}, so the next run starts over: it reads all rows again, and they replace everything that the "
+    "task has collected, in most sinks even with upsert"
 )
 HISTORY_WARNING = (
-    "source, sinks or transforms have changed: all tables are loaded again; a history is never replaced, so it gets a "
-    "reload record and then all rows, and its earlier records stay as they are, even if a transform now masks a field"
+    "the edit changes {}, so all tables are loaded again; a history is never replaced, so it gets a reload record and "
+    "then all rows, and its earlier records stay as they are, even if a transform now masks a field"
 )
 RELOAD_WARNING = (
     "the next run reads all rows again and updates them by key; rows that it does not read stay as they are, even if "
@@ -567,7 +567,7 @@ class TaskChanger:
         edits = [command for command in commands if isinstance(command, ReplaceSpec)]
         warnings = []
         if any(edit.generation for edit in edits):
-            warnings.append(explain_start_over(spec, self._registry))
+            warnings.append(explain_start_over(reader.effective.spec, spec, self._registry))
         elif any(edit.cursor is None for edit in edits):
             warnings.append(RELOAD_WARNING)
         elif before.run is not None or reader.effective.spec.sites is not None:
@@ -687,9 +687,12 @@ def _keeps_history(spec: TaskSpec, registry: Registry) -> bool:
     return captures_changes and all(table.get("mode") != "upsert" for table in choose_change_modes(spec, registry).sink)
 
 
-def explain_start_over(spec: TaskSpec, registry: Registry) -> str:
-    """Say what happens to the sinks when a task starts over with this spec."""
-    return HISTORY_WARNING if _keeps_history(spec, registry) else STARTS_OVER_WARNING
+def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> str:
+    """Say which part of an edit makes the task start over, and what happens to the sinks."""
+    old = extract_spec_identity(before, registry)
+    new = extract_spec_identity(after, registry)
+    changed = " and ".join(part for part in old if old[part] != new[part])
+    return (HISTORY_WARNING if _keeps_history(after, registry) else STARTS_OVER_WARNING).format(changed)
 
 
 def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) -> list[str]:
@@ -971,11 +974,14 @@ def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Comm
 
 def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:
     """Check whether a change of the spec starts a new generation. Changes in `[streams]` affect only their streams."""
-    return bool(extract_spec_identity(before, registry) != extract_spec_identity(after, registry))
+    return extract_spec_identity(before, registry) != extract_spec_identity(after, registry)
 
 
-def extract_spec_identity(spec: TaskSpec, registry: Registry) -> Any:
-    """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
+def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
+    """Return the parts of a spec that determine its result, by their names in a message.
+
+    Changing any of them starts a new generation.
+    """
     plugin = registry.find_source(spec.source["plugin"])
     source = drop_operational_options(plugin, extract_identity(spec.source))
     has_own_places = plugin is not None and (
@@ -986,9 +992,16 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> Any:
     transforms = [
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
-    covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
-    sinks = extract_sink_identities(spec, registry)
-    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
+    return {
+        "the source": source,
+        "the sink": extract_sink_identities(spec, registry),
+        "the transforms": transforms,
+        "the mode": spec.mode,
+        "the cursor settings": spec.incremental,
+        "the field of the range": None if spec.range is None else spec.range.field,  # coverage refers to its values
+        "`isolated`": spec.isolated,
+        "`combine_streams`": spec.combine_streams,
+    }
 
 
 def _set_cursor(

@@ -90,7 +90,7 @@ class TaskEdits:
         if task.run is None and before.sites is None:
             return []
         if should_start_over(before, after, self._registry):
-            return [explain_start_over(after, self._registry)]
+            return [explain_start_over(before, after, self._registry)]
         return list_stream_warnings(before, after, self._registry)
 
     def _describe_selection(self, before: TaskSpec, after: TaskSpec) -> Iterator[str]:

@@ -133,7 +133,7 @@ class TaskPreviews:
         if strip_range(before) != strip_range(spec):
             plan.does = "refuse"
             if should_start_over(before, spec, self._host.registry):
-                plan.warnings.append(explain_start_over(spec, self._host.registry))
+                plan.warnings.append(explain_start_over(before, spec, self._host.registry))
                 plan.anew = True
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"

@@ -128,6 +128,7 @@ def test_a_plan_fails_if_it_would_destroy_rows(mesh: RunningNode, capsys: Captur
     write_tasks("tasks", new=YEARLY, rows={**task, "mode": "incremental", "incremental": {"field": "m"}})
     out, err = run_cli(capsys, "task", "apply", "tasks", "--plan", code=1)
     assert "git-rows would start over" in out
+    assert "the edit changes the cursor settings, so" in out
     assert "need --yes" in err
     run_cli(capsys, "task", "apply", "tasks", "--plan", "--yes")
     run_cli(capsys, "task", "apply", "tasks", code=2)
