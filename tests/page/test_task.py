@@ -222,6 +222,28 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     assert (await shop.client.get_task("contacts")).spec["schedule"] == DAILY_LATER
 
 
+async def test_a_shared_filter_is_shown_and_changed_without_a_loss(shop: Shop) -> None:
+    tab = shop.tab
+    transform = [{"plugin": "fields", "where": "id <= 10"}]
+    incremental = {"mode": "incremental", "incremental": {"field": "updated_at"}, "schedule": DAILY}
+    streams = {"*": {"skip": True}, "products": {"skip": False}}
+    task = make_task("few", None, "few_{stream}", transform=transform, streams=streams, **incremental)
+    await shop.client.submit_task(task)
+    await shop.run("few")
+    shop.copy.run("INSERT INTO few_products (id) VALUES (-1)")
+    await tab.visit("#/tasks/few/edit")
+    await tab.wait_for_text("applies to all tables, so each needs its columns: id <= 10")
+    await tab.page.locator("p.quiet", has_text="filtered out").wait_for()
+    await shop.press("All tables")
+    await tab.page.get_by_role("textbox", name="Filter", exact=True).fill("id <= 20")
+    await tab.page.keyboard.press("Enter")
+    await shop.press("Review the change")
+    await shop.press("Apply and reload by key")
+    await shop.wait_until_equal(
+        "SELECT id FROM products WHERE id <= 20 UNION SELECT -1 ORDER BY 1", "SELECT id FROM few_products ORDER BY 1"
+    )
+
+
 async def test_the_editor_changes_no_number(shop: Shop) -> None:
     source = {"plugin": "http", "url": "https://example.org", "method": "POST", "body": {"id": LONG_ID, "share": 1.0}}
     await shop.client.submit_task({"name": "exact", "source": source, "sink": {"plugin": "discard"}, "schedule": DAILY})

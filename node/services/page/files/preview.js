@@ -8,6 +8,7 @@ import { TypedSecret, storeSecrets } from './secrets.js';
 import { badge, capitalize, count, prose } from './show.js';
 
 const MAX_CHIPS = 12;
+const FILTERED = 'by a transform'; // the reason in `left_out` for the rows that the user does not want
 const WAITING = 'Reading the first rows…';
 const RULES = [
   [undefined, 'Keep'],
@@ -50,6 +51,7 @@ export function tryTask(task, { isWanted = () => true, query } = {}) {
  * - `buildTrial(stream)`: returns the task that reads this stream. `tenant`: for `storeSecrets`.
  * - `onchange(isExpression)`: called after each change. `onsample`: optional, called after each sample.
  * - `listSharedRules(stream)`: optional, returns the rules that the stream has in common with others, by column.
+ * - `getSharedFilter(stream)`: optional, returns the filter that the stream has in common with others.
  * - `savedRules`: optional, the rules to which an undo returns before any rows were read.
  * - `showsSinks`: also say where the rows would go.
  */
@@ -105,7 +107,11 @@ export class Preview {
       this.load();
     };
     const fields = drawFields({ properties: EXPRESSION_OPTIONS }, values, { pointer: '/expressions', onchange });
-    this.expressionForm.replaceChildren(h('div', { onchange: () => this.load(), onkeydown }, fields));
+    const shared = this.subject.getSharedFilter?.(stream);
+    const note = shared && h('p.notice.info', null,
+      'This filter applies to all tables, so each needs its columns: ', h('code', null, shared),
+      `. Change it under “${this.tables.find(({ name }) => name === '')?.label ?? 'TOML'}”.`);
+    this.expressionForm.replaceChildren(note || '', h('div', { onchange: () => this.load(), onkeydown }, fields));
   }
 
   async load() {
@@ -181,8 +187,9 @@ export class Preview {
       sample.records.length === 0 && h('p.quiet', null, 'There are no rows to show.'),
       key.some((name) => rules.has(name)) && h('p.notice', null,
         'With a masked or dropped key, single rows of this table cannot be updated in the destination.'),
-      Object.entries(sample.left_out).map(([reason, rows]) =>
-        h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`)),
+      Object.entries(sample.left_out).map(([reason, rows]) => (reason === FILTERED
+        ? h('p.quiet', null, `${count(rows, 'row')} of the sample ${rows === 1 ? 'is' : 'are'} filtered out.`)
+        : h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`))),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
       this.subject.showsSinks && sample.sinks.map((sink) =>
         h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),

@@ -47,6 +47,7 @@ export class DataEditor {
       tenant: this.tenant,
       buildTrial: (stream) => this.#buildTrial(stream),
       listSharedRules: (stream) => (stream && !this.shape.isSingle ? this.choices.rules.get('') : new Map()),
+      getSharedFilter: (stream) => stream && !this.shape.isSingle && this.choices.expressions.get('')?.where,
       onchange: this.onchange,
       onsample: () => this.#showColumnCursor(),
     });

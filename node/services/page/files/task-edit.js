@@ -178,6 +178,9 @@ function renderLoss({ effect, tables }) {
     prose(tables.length > 0 ? `${effect}: ${tables.join(', ')}.` : `${effect}.`));
 }
 
+const canReload = ({ losses }) =>
+  losses.length > 0 && losses.every(({ alternative }) => alternative?.includes('--reload'));
+
 function renderPlan(plan, isOutdated, buttons) {
   const formatPart = (part, index, parts) => {
     if (['streams', 'mask', 'compute'].includes(parts[index - 1])) return part; // the name of a table or a column
@@ -197,6 +200,8 @@ function renderPlan(plan, isOutdated, buttons) {
     h(plan.starts_over ? 'div.notice' : 'div.notice.good', null,
       plan.effects.map((effect) => h('p', null, renderSentence(effect)))),
     plan.losses.map(renderLoss),
+    canReload(plan) && h('p.notice.info', null, 'A reload by key keeps those rows: it reads all rows again and '
+      + 'updates the copy. Rows that it does not read stay as they are, even if you have added a mask.'),
     plan.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
     buttons);
 }
@@ -207,14 +212,16 @@ function renderApplyButtons(session, reviewed) {
   const isIdle = latest.state === 'scheduled' || hasEnded(latest);
   return h('div.actions', null,
     renderButton('button.primary', plan.starts_over ? 'Apply and start over' : 'Apply the change', () =>
-      applyChange(session, reviewed, false)),
-    isIdle && renderButton('button', 'Apply and run now', () => applyChange(session, reviewed, true)),
+      applyChange(session, reviewed)),
+    canReload(plan) && renderButton('button', 'Apply and reload by key', () =>
+      applyChange(session, reviewed, { reload: true, runNow: isIdle })),
+    isIdle && renderButton('button', 'Apply and run now', () => applyChange(session, reviewed, { runNow: true })),
     renderButton('button', 'Continue editing', resetReview));
 }
 
-async function applyChange({ task }, { toml, plan }, runNow) {
+async function applyChange({ task }, { toml, plan }, { runNow = false, reload = false } = {}) {
   try {
-    await ask('PUT', taskPath(task.id), toml, TOML, { 'If-Match': `"${plan.revision}"` });
+    await ask('PUT', taskPath(task.id) + (reload ? '?reload=true' : ''), toml, TOML, { 'If-Match': `"${plan.revision}"` });
   } catch (error) {
     if (error.status !== 412) throw error;
     const detail = 'Someone has changed or run the task since your review. Review it again.';
