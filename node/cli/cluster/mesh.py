@@ -15,8 +15,9 @@ from collect_node.client.contexts import ConnectionTarget, get_current_context, 
 from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import format_count
-from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, Node
+from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
 from collect_node.schema.tasks import NO_NODE
+from collect_node.site_status import format_names
 from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result, print_warning, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
@@ -34,7 +35,8 @@ def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     answer = call_mesh(endpoint, AsyncClient.get_cluster)
     rows = [build_node_row(node) for node in answer.nodes]
     if output == "table":
-        print(_format_cluster_summary(answer))
+        has_problems = answer.verdict is not None and any(check.problems for check in answer.verdict.checks)
+        print(_format_cluster_summary(answer, call_mesh(endpoint, _list_affected_tasks) if has_problems else []))
         if len({node.name for node in answer.nodes}) == len(answer.nodes):
             rows = [{**row, "id": None} for row in rows]
         print(format_table(rows, colour=should_use_colour()))
@@ -115,13 +117,21 @@ def describe_node_problem(node: Node) -> str | None:
     return node.reason or ("paused" if node.paused else None)
 
 
-def _format_cluster_summary(cluster: Cluster) -> str:
+async def _list_affected_tasks(client: AsyncClient) -> list[str]:
+    """Name examples of the tasks that the verdict counts."""
+    problems = (await client.request("GET", "/v1/overview", MeshOverview)).problems
+    return list(dict.fromkeys(example.name for problem in problems for example in problem.examples if example.task))
+
+
+def _format_cluster_summary(cluster: Cluster, affected_tasks: list[str]) -> str:
+    affected = f"{format_names(affected_tasks)}; `collect show TASK` has the details" if affected_tasks else None
     tasks = "  ".join(f"{count:,} {state}" for state, count in cluster.tasks.items() if count) or "none"
     rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} records/s"
     return format_pairs(
         {
             "health": cluster.health and f"{cluster.health.state}: {cluster.health.summary}",
             "data": cluster.verdict and f"{cluster.verdict.headline}. {cluster.verdict.detail}",
+            "affected": affected,
             "mesh": cluster.id,
             "answered by": next((node.name for node in cluster.nodes if node.id == cluster.node), cluster.node),
             "tasks": tasks,

@@ -10,7 +10,7 @@ from collect_node import AsyncClient
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity
 from collect_node.schema.cluster import MeshOverview
 from node.calls import TaskScan
-from node.cli.cluster.mesh import _format_cluster_summary
+from node.cli.cluster.mesh import _format_cluster_summary, _list_affected_tasks
 from node.services.cluster.verdict import judge_data, merge_scans
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
@@ -73,5 +73,7 @@ async def test_the_verdict_follows_what_was_checked_and_is_the_same_everywhere(t
             await wait_for_headline(client, headline := "1 task differs from its source")
             cluster = await client.get_cluster()
             assert (await client.request("GET", "/v1/overview", MeshOverview)).verdict == cluster.verdict
-    assert headline in _format_cluster_summary(cluster)
+            summary = _format_cluster_summary(cluster, await _list_affected_tasks(client))
+    assert headline in summary
+    assert "  t; `collect show TASK`" in summary
     assert headline in build_header(Snapshot(cluster=cluster), 0).states
