@@ -234,7 +234,15 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], lo
         if name in data:
             yield from _find_value_problems(field.type, data[name], _extend_pointer(location, name))
         elif field.required:
-            yield OptionProblem(pointer=_extend_pointer(location, name), message="is missing", remedy=f"add {name}")
+            remedy = f"add {name}{_format_examples(field.type)}"
+            yield OptionProblem(pointer=_extend_pointer(location, name), message="is missing", remedy=remedy)
+
+
+def _format_examples(kind: Any) -> str:
+    """Return the end of a remedy, with the texts that `about` gives as examples of an option; "" without any."""
+    examples = [example for meta in get_args(kind) if isinstance(meta, msgspec.Meta) for example in meta.examples or ()]
+    texts = [msgspec.json.encode(example).decode() for example in examples if isinstance(example, str)]
+    return f", such as {' or '.join(texts)}" if texts else ""
 
 
 def _report_refused_option(location: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:

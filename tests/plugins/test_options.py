@@ -6,6 +6,7 @@ import pytest
 from collect_node.plugin import PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret
 from plugins.option_decoding import OptionErrors, build_schema, decode_options, list_secrets, resolve_options
+from plugins.sql.writing.sink import SqlSinkOptions
 
 CANARY = "canary-8f2e"
 
@@ -76,6 +77,12 @@ def test_every_error_has_its_place_and_its_remedy() -> None:
     assert problems["/limit"].allowed == "integer"
     assert CANARY not in repr(caught.value.problems)
     assert CANARY not in str(caught.value)
+
+
+def test_the_remedy_for_a_missing_option_has_its_examples() -> None:
+    with pytest.raises(OptionErrors) as caught:
+        decode_options(SqlSinkOptions, {"path": "shop.db"})
+    assert [problem.remedy for problem in caught.value.problems] == ['add table, such as "orders" or "shop_{stream}"']
 
 
 def test_a_plugin_may_refuse_a_value_itself() -> None:
