@@ -334,7 +334,7 @@ class TaskLosses:
         if _extract_layout(before, self._registry) != _extract_layout(after, self._registry):
             return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
         for stream in self._list_streams():
-            if "append" in self._list_write_modes(stream):
+            if "append" in self._list_write_modes(stream) and not self._was_always_skipped(stream):
                 return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
         return ""
 
@@ -443,11 +443,14 @@ class TaskLosses:
     def _has_rows(self, stream: StreamDetail) -> bool:
         """Check whether the task may have written the stream. The last run may not be the one that did."""
         reader = self._reader
-        if stream.state == "skipped" and stream.name in self._uncollected_names and not reader.desired.deleted:
+        if self._was_always_skipped(stream) and not reader.desired.deleted:
             return False
         if stream.copied_at or self._spec.sites is not None or reader.facts.summaries or reader.desired.deleted:
             return True
         return any(run.records.written or run.state in ("running", "succeeded") for run in reader.list_runs())
+
+    def _was_always_skipped(self, stream: StreamDetail) -> bool:
+        return stream.state == "skipped" and stream.name in self._uncollected_names
 
     @functools.cached_property
     def _uncollected_names(self) -> set[str]:
