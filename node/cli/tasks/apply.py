@@ -31,7 +31,7 @@ from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_w
 from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
 
 if TYPE_CHECKING:
-    from node.cli.tasks.handover import Handover
+    from node.cli.tasks.handover import CopyHandover
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):
@@ -161,7 +161,7 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
     )
 
 
-def _add_handovers(plans: list[TaskPlan], tasks: Specs, endpoint: Endpoint) -> "list[Handover]":
+def _add_handovers(plans: list[TaskPlan], tasks: Specs, endpoint: Endpoint) -> "list[CopyHandover]":
     """Find the new tasks that continue a `collect copy`, and add the effects and losses of that to their plans."""
     from node.cli.tasks.handover import plan_handovers
 

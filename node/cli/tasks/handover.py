@@ -25,7 +25,7 @@ _PLACE_OPTIONS = ("plugin", "connection", "url", "path", "database", "schema", "
 
 
 @dataclass(frozen=True, kw_only=True)
-class Handover:
+class CopyHandover:
     """A task that would continue a copy. `label` names its file, and `path` is that of the copy's `receipt`."""
 
     label: str
@@ -44,13 +44,13 @@ class Handover:
         return f"it takes over from `collect copy`, and {self.outcome}"
 
 
-def plan_handovers(specs: Specs, endpoint: Endpoint) -> list[Handover]:
+def plan_handovers(specs: Specs, endpoint: Endpoint) -> list[CopyHandover]:
     """Find the tasks that continue a copy of this user, and change nothing. Raises CommandError if one cannot."""
     planned = [_plan_handover(label, spec, endpoint) for label, spec in specs]
     return list({handover.path: handover for handover in planned if handover}.values())
 
 
-def _plan_handover(label: str, spec: dict[str, Any], endpoint: Endpoint) -> Handover | None:
+def _plan_handover(label: str, spec: dict[str, Any], endpoint: Endpoint) -> CopyHandover | None:
     saved = list_saved_tasks(spec["name"]) if isinstance(spec.get("name"), str) else {}
     definition = extract_definition(spec) if saved else {}
     same = [path for path in saved if saved[path] == definition]
@@ -102,7 +102,7 @@ def _lock_copy(label: str, receipt: Receipt) -> contextlib.AbstractContextManage
     return hold_lock(Path(receipt.folder).name, busy)
 
 
-def _check_handover(label: str, spec: dict[str, Any], path: Path, receipt: Receipt, endpoint: Endpoint) -> Handover:
+def _check_handover(label: str, spec: dict[str, Any], path: Path, receipt: Receipt, endpoint: Endpoint) -> CopyHandover:
     if receipt.history is None:
         raise CommandError(
             f"{label}: the last call of the `collect copy` that this task continues did not finish. Repeat that "
@@ -110,10 +110,10 @@ def _check_handover(label: str, spec: dict[str, Any], path: Path, receipt: Recei
         )
     request = ImportRequest([receipt.history], check=True, resume=True, spec=spec, start_over=receipt.reloads)
     _import_history(label, replace(request, plan=True), endpoint)
-    return Handover(label=label, spec=spec, path=path, receipt=receipt, request=request)
+    return CopyHandover(label=label, spec=spec, path=path, receipt=receipt, request=request)
 
 
-def hand_over_copy(handover: Handover, endpoint: Endpoint) -> None:
+def hand_over_copy(handover: CopyHandover, endpoint: Endpoint) -> None:
     """Create the task from the history of its copy. The user must have confirmed the losses. Raises CommandError."""
     receipt = handover.receipt
     mesh = find_target(endpoint).urls[0]
