@@ -103,8 +103,8 @@ from state.commands import (
 MAX_REPLAY_BYTES = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
 STARTS_OVER_WARNING = (
-    "the edit changes {}, so the next run starts over: it reads all rows again, and they replace everything that the "
-    "task has collected, in most sinks even with upsert"
+    "the edit changes {}, so the next run starts over: it reads all rows again, and its result replaces everything "
+    "collected before, in most sinks even with upsert"
 )
 HISTORY_WARNING = (
     "the edit changes {}, so all tables are loaded again; a history is never replaced, so it gets a reload record and "
