@@ -85,6 +85,7 @@ from plugins.files.stores.inputs import (
 )
 from plugins.files.stores.sftp import Sftp
 from plugins.files.stores.uploads import CompleteFiles, UploadRules, detect_writer
+from plugins.files.writing.merging import is_compacted_file
 from plugins.files.writing.partitions import (
     add_partition_values,
     convert_integer_columns,
@@ -727,6 +728,7 @@ class FileSource(Source[FileOptionsT]):
         new, replaced, self.source_state, cut_files = find_unread_segments(
             inputs, seen_files, self._find_complete_end, self._offset_to_position
         )
+        self._check_compacted_files(request, new)
         for name in cut_files:
             self.context.warn(
                 f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
@@ -751,6 +753,19 @@ class FileSource(Source[FileOptionsT]):
         plans = self._plan_slices(request.range.field, slice_range(request), whole, size) if whole else []
         late = self._plan_shards(new, size, first=len(plans), flags="nr") if seen_files else []
         return plans + late
+
+    def _check_compacted_files(self, request: CollectRequest, new: Sequence[Segment]) -> None:
+        """Raise Permanent if a new file may repeat the rows of files that were read. Only warn if a sink upserts."""
+        if not (request.source_state and any(is_compacted_file(segment.input_file.name) for segment in new)):
+            return
+        problem = (
+            f"path {self.options.path!r}: a sink with compact = true has merged its files, so rows that were collected "
+            "before cannot be told from new ones"
+        )
+        if not request.needs_order:
+            refresh = f"turn compact off and run `{self.context.refresh_command}`"
+            raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
+        self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)

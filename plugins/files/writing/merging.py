@@ -3,6 +3,7 @@
 The small parts of a run are merged before it is published. Published files are merged only by `compact_files`.
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
@@ -19,9 +20,15 @@ SMALL_FILE_BYTES = 32 << 20
 MAX_MERGED_BYTES = 128 << 20
 ALWAYS_COMPACTED_BYTES = 1 << 20
 """A larger file is compacted only when the files after it have half its size, so a record is rewritten rarely."""
+_COMPACTED_NAME = re.compile(r"~merged~\d+~\d+\.[^/]+$")
 
 JoinParts = Callable[[Sequence[str], NewFile, list[str]], None]
 """See `FileSink._join_parts`."""
+
+
+def is_compacted_file(name: str) -> bool:
+    """Check whether `compact_files` has written a file, so that it may hold the records of earlier files."""
+    return _COMPACTED_NAME.search(name) is not None
 
 
 class PartMerger:

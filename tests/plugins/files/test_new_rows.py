@@ -5,14 +5,16 @@ import os
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
-from collect_node.plugin import CollectContext, CollectRequest, Dropped, Range, Since
+from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
 from collect_node.plugin.ordering import MaxValue
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.text import LinesSource
+from tests.plugins.files.test_tidy_folders import Task
 from tests.plugins.sample_data import make_request
 
 LONG_AGO = 1_700_000_000
@@ -22,7 +24,9 @@ class FileTask:
     """Does what a node does: hands the notes and the cursor of a published run to the next one."""
 
     def __init__(self, folder: Path, kind: Any = CsvSource, **options: Any) -> None:
-        self._context = make_context(kind.Options(**options), roots=FolderRoots(folder))
+        self.warnings: list[str] = []
+        context = make_context(kind.Options(**options), roots=FolderRoots(folder))
+        self._context = msgspec.structs.replace(context, warn=self.warnings.append)
         self._kind = kind
         self._notes: dict[str, Any] = {}
         self._high = MaxValue()
@@ -209,3 +213,23 @@ async def test_thousands_of_small_files_need_few_shards(tmp_path: Path) -> None:
     assert sorted(map(int, await task.run())) == list(range(1200))
     os.utime(tmp_path / "0000.csv", (LONG_AGO, LONG_AGO))
     assert await task.run() == []
+
+
+@pytest.mark.parametrize("field", ["", "id"])
+@pytest.mark.parametrize("path", ["out/_manifest.json", "out/*.jsonl"])
+async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, path: str, field: str) -> None:
+    writer, reader = Task(tmp_path, compact=True), FileTask(tmp_path, JsonlSource, path=path, min_age=0)
+    await writer.run(1, [1])
+    await writer.run(2, [2])
+    assert await reader.run(field) == ["1", "2"]
+    assert await reader.run(field) == []
+    await writer.run(3, [3])
+    with pytest.raises(Permanent, match="compact = true has merged its files"):
+        await reader.run(field)
+    assert not reader.warnings
+    assert await reader.run(field, needs_order=True) == ["1", "2", "3"]
+    assert "are collected again" in reader.warnings.pop()
+    writer.options["compact"] = False
+    await writer.run(4, [4])
+    assert await reader.run(field) == ["4"]
+    assert not reader.warnings
