@@ -10,6 +10,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a value that does not fit an inferred column   widens the column if that is possible without loss
     any other value that does not fit              makes its record a dead letter
     a text key that an integer column would respell   makes its record a dead letter, as "7.0" would become 7
+    a text key that a decimal, float or uuid column respells   is counted; a dead letter if its batch has both spellings
     a text column in the user's JSON column        is parsed
     a new field `Id` beside the user's column `id`    stops the stream
     a zero date that the sink cannot hold          becomes null, and is counted
@@ -21,8 +22,10 @@ Each change to an existing destination is reported to the user.
 
 import contextlib
 import json
+import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from decimal import Decimal
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +56,10 @@ _ZERO_DATE = "a zero date was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
 _NULL_REMEDY = " in the source"
+_RESPELLED_KEY = (
+    "a text key was stored in another spelling, so two keys may have become one; make the column text, or cast the "
+    "field with the transform `fields` if the spelling does not matter"
+)
 
 
 def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -113,13 +120,32 @@ def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
     return parsed, misfits
 
 
-def _find_respelled_keys(texts: list[Any], converted: list[Any]) -> dict[int, str]:
+def _spell_key(value: Any, target: Type) -> str:
+    """Return one text for all equal values. A number has the scale of its column, or else no trailing zeros."""
+    if not isinstance(value, Decimal | float):
+        return str(value)
+    text = format(Decimal(str(value or abs(value))), "f")
+    return text.rstrip("0").removesuffix(".") if "." in text and target.precision is None else text
+
+
+def _count_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> int:
+    """Count the texts that could share their row with a key of another batch.
+
+    They are not refused, because a source may write all its keys in that way, such as UUIDs in upper case.
+    """
+    return sum(
+        type(text) is str and isinstance(value, Decimal | float | uuid.UUID) and text != _spell_key(value, target)
+        for text, value in zip(texts, converted, strict=True)
+    )
+
+
+def _find_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> dict[int, str]:
     """Return the texts that could share their row with another key, because their conversion changes the spelling."""
     spellings: dict[str, str] = {}
     misfits = {}
     for index, (text, value) in enumerate(zip(texts, converted, strict=True)):
         if type(text) is str:
-            first = str(value) if type(value) is int else spellings.setdefault(str(value), text)
+            first = str(value) if type(value) is int else spellings.setdefault(_spell_key(value, target), text)
             if first != text:
                 misfits[index] = f"it would be the same key as {first!r}"
     return misfits
@@ -154,7 +180,7 @@ class SchemaEvolution:
             raises ValueError. A null is counted as a changed value. Default: only floats are stored.
         overrides: The types that the task names for new columns. These columns are never widened.
         fixed: The stored columns that must not be changed, because the sink did not create them.
-        key: The fields that identify a record. Two of their values never become one.
+        key: The fields that identify a record. Two of their values never become one unreported.
         fold_case: Returns the same text for all names that mean the same column.
         is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
             checks and converts these values itself.
@@ -417,7 +443,8 @@ class SchemaEvolution:
                 break
             converted, misfits = self._convert_values(column, own, values)
         if self._converts_text_key(name, field, column):
-            misfits = _find_respelled_keys(values, converted) | misfits
+            misfits = _find_respelled_keys(values, converted, column.type) | misfits
+            self._count_changed_values(column, _RESPELLED_KEY, _count_respelled_keys(values, converted, column.type))
         for text, count in nulls.items():
             self._count_null_texts(column, text, count)
         for index, reason in (misfits | codes).items():

@@ -160,6 +160,28 @@ def test_a_declared_type_widens_its_column_and_says_so() -> None:
     assert table.changes == ["column a was widened from decimal(10,2) to decimal(12,4)"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "usual", "other"),
+    [
+        ("decimal(10,2)", "7.00", "7.0"),
+        ("decimal", "70", "70.00"),
+        ("decimal", "0", "-0"),
+        ("float64", "0.1", "0.10"),
+        ("uuid", "0000000a-0000-1000-8000-000000000001", "0000000A-0000-1000-8000-000000000001"),
+    ],
+)
+def test_two_text_keys_do_not_become_one_silently(kind: str, usual: str, other: str) -> None:
+    table = Destination(build_schema(a=kind), key=["a"], fixed=["a"])
+    stored = table.write(usual, declared="text")
+    with pytest.raises(RecordsRefused, match="it would be the same key"):
+        table.write(usual, other, declared="text")
+    assert not table.changed_values
+    assert table.write(other, declared="text") == stored
+    [(name, reason, count)] = table.changed_values
+    assert (name, count) == ("a", 1)
+    assert "two keys may have become one" in reason
+
+
 def test_another_declared_type_stops_with_both_remedies() -> None:
     with pytest.raises(
         Permanent, match=r"'a' is now text .* column is int32.*--full-refresh.*types = \{ a = \"int32\""
