@@ -729,6 +729,7 @@ class FileSource(Source[FileOptionsT]):
             inputs, seen_files, self._find_complete_end, self._offset_to_position
         )
         self._check_compacted_files(request, new)
+        self._warn_of_replaced_result(request, inputs)
         for name in cut_files:
             self.context.warn(
                 f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
@@ -766,6 +767,17 @@ class FileSource(Source[FileOptionsT]):
             refresh = f"turn compact off and run `{self.context.refresh_command}`"
             raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
+
+    def _warn_of_replaced_result(self, request: CollectRequest, inputs: Sequence[InputFile]) -> None:
+        """A full run publishes all its rows under new names, and the cursor does not apply to new files."""
+        has_collected = request.source_state and request.since is not None and request.since.value is not None
+        if request.needs_order or not has_collected or not isinstance(self._location, PublishedParts):
+            return
+        if not any(input_file.id in request.source_state for input_file in inputs):
+            self.context.warn(
+                f"path {self.options.path!r}: a run has replaced all files, so their rows are collected again, also "
+                "those below the cursor; to avoid duplicates, copy in full or upsert by a key"
+            )
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)

@@ -233,3 +233,14 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     await writer.run(4, [4])
     assert await reader.run(field) == ["4"]
     assert not reader.warnings
+
+
+async def test_a_replaced_result_does_not_repeat_rows_silently(tmp_path: Path) -> None:
+    writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/_manifest.json")
+    for number in (1, 2):
+        await writer.run(number, [number])
+        assert await reader.run("id") == [str(number)]
+    assert not reader.warnings
+    await writer.run(3, [1, 2, 3], replaces=True)
+    assert await reader.run("id") == ["1", "2", "3"]
+    assert "a run has replaced all files" in reader.warnings.pop()
