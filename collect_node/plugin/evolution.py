@@ -262,7 +262,8 @@ class SchemaEvolution:
         return is_chosen and column.type.kind == "json" and holds_plain_text(field)
 
     def _converts_text_key(self, name: str, field: Field | None, column: Field) -> bool:
-        is_text = field is None or field.type.kind == "text"
+        is_fraction = column.type.kind in ("decimal", *types.FLOAT_KINDS)
+        is_text = field is None or field.type.kind == "text" or (is_fraction and bool(field.null_texts))
         return name in self._key and is_text and column.type.kind not in ("text", "json")
 
     def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":

@@ -182,6 +182,14 @@ def test_two_text_keys_do_not_become_one_silently(kind: str, usual: str, other: 
     assert "two keys may have become one" in reason
 
 
+def test_a_csv_key_is_still_a_text_if_a_fraction_was_inferred_for_it() -> None:
+    schema = Schema((Field("a", parse_type("decimal(18,1)"), inferred=True, null_texts=("",)),))
+    table = Destination(Schema(), key=["a"])
+    for text, counts in (("1.1", []), ("1.10", [1])):
+        assert table.evolution.convert_batch(Batch("", [{"a": text}], 0, 1, schema=schema)) == {"a": [Decimal("1.1")]}
+        assert [count for _, _, count in table.changed_values] == counts
+
+
 def test_another_declared_type_stops_with_both_remedies() -> None:
     with pytest.raises(
         Permanent, match=r"'a' is now text .* column is int32.*--full-refresh.*types = \{ a = \"int32\""
