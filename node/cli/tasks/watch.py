@@ -23,7 +23,7 @@ from node.cli.failures import (
     choose_exit_code,
     sanitize_text,
 )
-from node.cli.output import OutputFormat, format_table
+from node.cli.output import OutputFormat, format_table, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import refuse_waiting
@@ -78,6 +78,7 @@ def wait_for_task(
     if task.state != until and not has_run_ended(task):
         raise CommandError(f"{label} is {task.state}, not {until}, after {limit:g} s")
     print(f"{label} {task.state}{f': {sanitize_text(task.reason)}' if task.reason else ''}")
+    _print_held_names([task])
     if task.state == until:
         return OK
     return PARTLY if task.state == "partial" else FAILED
@@ -128,11 +129,23 @@ def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: OutputFormat,
         print_tasks(result.tasks, output)
     elif len({stream.name for stream in result.streams}) > 1:
         print(format_table([_build_stream_row(stream, with_task=len(tasks) > 1) for stream in result.streams]))
+    _print_held_names(result.tasks)
     if timed_out:
         raise CommandError(sanitize_text(timed_out))
     if result.code == "dead-letters":
         print("\n".join(map(sanitize_text, (result.error or "").splitlines())), file=sys.stderr)
     return choose_exit_code(failed=result.state in ("failed", "cancelled"), partly=result.state == "partial")
+
+
+def _print_held_names(tasks: Sequence[Task]) -> None:
+    for task in tasks:
+        if task.run and task.run.held_back:
+            label = get_task_label(task)
+            tenant = f" --tenant {task.tenant}" if task.name and task.tenant != "default" else ""
+            print_warning(
+                f"{label}: new tables or columns are held back, because the task hides fields: "
+                f"{', '.join(task.run.held_back)}; mask or drop them, or run `collect run {label}{tenant} --accept-new`"
+            )
 
 
 def _build_stream_row(stream: StreamResult, *, with_task: bool) -> dict[str, object]:
@@ -148,6 +161,7 @@ async def follow_tasks(client: AsyncClient, refs: Sequence[str], *, tenant: str 
             display.update(tasks, trouble)
             if (states := {task.state for task in tasks}) <= TERMINAL:
                 break
+    _print_held_names(tasks)
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
 
