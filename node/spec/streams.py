@@ -68,6 +68,11 @@ def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
     return [*spec.transform, *(table for rule in spec.streams.values() for table in rule.transform)]
 
 
+def find_last_reset(resets: Mapping[str, int], name: str) -> int:
+    """Return the revision at which the user last refreshed a stream; 0: never. `resets`: see `Job.stream_resets`."""
+    return max((revision for pattern, revision in resets.items() if matches_stream(pattern, name)), default=0)
+
+
 def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> str:
     """Hash the `[streams]` settings that determine the result of a stream."""
     rule = merge_stream_rules(spec, name)

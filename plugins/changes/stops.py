@@ -32,6 +32,8 @@ MAX_REASON_LENGTH = 600
 REFRESH_OPTION = "--full-refresh"
 DELIVERY_CODE = "not-delivered"
 UNMASKED_CODE = "unmasked"
+MASK_KEY_CODE = "mask-key"
+"""This fault also ends when the key is restored, so its table does not wait for a full refresh."""
 _NOT_DELIVERED = "the main mesh cannot store it; solve the problem that `collect show` names there"
 _RETRIES = "the task then loads the table again within minutes, or in its next run"
 _NEXT_RUN = "the next run then loads the table again; pause and resume a task that is running"
@@ -87,7 +89,7 @@ class TableStops:
         delay = max(self._delays[name], (now - self._loaded_at.pop(name, now)) / RETRY_SHARE)
         reason = str(error).removeprefix(f"table {name}: ").rstrip(".")
         reason = reason.replace(f"`{self._refresh_command}`", f"`{self._refresh_command} --stream {shlex.quote(name)}`")
-        waits = REFRESH_OPTION in reason and not is_loading
+        waits = REFRESH_OPTION in reason and not is_loading and error.code != MASK_KEY_CODE
         if len(reason) > MAX_REASON_LENGTH:  # the remedy is at its end
             reason = f"{reason[: MAX_REASON_LENGTH // 2]} … {reason[-MAX_REASON_LENGTH // 2 :]}"
         if REFRESH_OPTION not in reason:

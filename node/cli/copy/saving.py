@@ -80,7 +80,7 @@ def list_mesh_steps(
         steps.append(f"Allow the address of {hosts} in node.toml, and restart the node: [network] allow = {allowed}")
     steps += [f"Store the credential: {command}" for command in credentials]
     for secret in sorted(find_secret_names([draft.table.get("transform"), draft.table.get("streams")])):
-        steps.append(f"Store the value that the command has used, or its hashes change: collect secrets set {secret}")
+        steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
     if is_renamed:

@@ -224,6 +224,9 @@ class NameBinder:
     def is_bound(self, stream: str, name: str) -> bool:
         return name in self._earlier.bound.get(stream, ()) or name in self.found.bound.get(stream, ())
 
+    def list_bound_names(self, stream: str) -> list[str]:
+        return [*self._earlier.bound.get(stream, ()), *self.found.bound.get(stream, ())]
+
     def list_bound_streams(self) -> list[str]:
         return [*self._earlier.bound, *self.found.bound]
 

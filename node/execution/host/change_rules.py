@@ -80,12 +80,11 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     @functools.cache
     def get_rules(name: str) -> TableRules:
         rule = streams.merge_stream_rules(spec, name)
-        resets = (reset for pattern, reset in job.stream_resets.items() if streams.matches_stream(pattern, name))
         keeps_values = flushes and not (has_key or rule.key)
         return TableRules(
             skip=bool(rule.skip),
             digest=streams.hash_stream_rules(spec, name, registry),
-            refreshed=max(resets, default=0),
+            refreshed=streams.find_last_reset(job.stream_resets, name),
             needs_full_rows=bool(spec.transform or rule.transform or (upserts and not keeps_values)),
         )
 

@@ -423,10 +423,7 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
     stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
-    reset = max(
-        (requested for pattern, requested in job.stream_resets.items() if streams.matches_stream(pattern, name)),
-        default=0,
-    )
+    reset = streams.find_last_reset(job.stream_resets, name)
     identity = streams.hash_stream_rules(spec, name, plugins.registry)
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))

@@ -3,6 +3,7 @@
     pipeline           runs one shard: source -> transforms -> sinks -> commit
     transforms         sends its batches through the transforms
     shared_names       checks the names that are given for several tables or shards
+    mask_keys          stops a table whose hashes would be made with another key
     sinks              writes to the sinks of a shard and tracks the position of each
     first_run          lets a sink store the first run of a small task in one step, together with other tasks
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards

@@ -121,6 +121,9 @@ class ChangeTransforms(ShardTransforms):
             self.step = table.step or "transform"
             raise
 
+    def bind_mask_keys(self, stream: str) -> None:
+        self._tables[stream].bind_mask_keys(stream)
+
 
 class _Change(NamedTuple):
     """One record of the log.

@@ -429,6 +429,8 @@ class Pipeline:
         self._step = ""
         rejected_before = letters.count
         transformed = await self._transforms.transform_batch(batch, letters)
+        if batch.records:
+            self._transforms.bind_mask_keys(batch.stream)
         rejected = letters.count - rejected_before
         for filtered in self._filtered_rows:
             unique_keys = self._source.unique_keys if self._source else ()

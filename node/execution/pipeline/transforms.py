@@ -11,6 +11,7 @@ from collect_node.plugin.data import EncodedRows, list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mask_keys import bind_mask_keys
 from node.execution.pipeline.transform_thread import TransformThread
 from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
@@ -57,6 +58,10 @@ class ShardTransforms:
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Return what `apply` does. A subclass may first create the transforms that the batch needs."""
         return await self.run_steps(lambda: self._transform_records(batch, letters))
+
+    def bind_mask_keys(self, stream: str) -> None:
+        """Call it before the transformed records of a stream are written; see `mask_keys`."""
+        bind_mask_keys(self._plugins, self._transforms, self._plugins.stream_name or stream)
 
     def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         return self.apply(batch, letters)

@@ -5,9 +5,12 @@ The copy is a SQLite file. Its bytes and plain SELECTs judge the result.
 
 import csv
 import functools
+import hmac
 import json
+import os
 import shlex
 import sqlite3
+import subprocess
 import threading
 import uuid
 from collections.abc import Iterator
@@ -22,8 +25,10 @@ import pymongo
 import pytest
 from redis import Redis
 
+from collect_node import Client
 from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, PARTLY
+from tests.node.cli.copy.conftest import COMMAND
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 
@@ -349,6 +354,110 @@ def test_rare_and_nested_fields_are_masked_when_they_come(origin: Origin) -> Non
     assert "held back: user.mail" in origin.run()
     assert origin.select("phone") == [("***",), (None,)]
     assert not origin.has_leaked()
+
+
+def test_the_commands_that_wait_name_what_is_held_back(origin: Origin) -> None:
+    origin.write_task(transform=[MASK])
+    origin.run()
+    origin.write_table(build_rows("email", "backup"))
+    for line in ("run NAME --wait", "task wait NAME", "task watch NAME"):
+        told = origin.collect(line)
+        assert "people.backup" in told
+        assert f"`collect run {origin.name} --accept-new`" in told
+    assert "held back" not in origin.collect("run NAME --accept-new --wait")
+
+
+def build_hash_mask(secret: str) -> dict[str, Any]:
+    return {"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": secret}}
+
+
+def store_key(key: str) -> str:
+    """Give the secret of the hashes this value, and return its name."""
+    with Client() as client:
+        client.store_secret("HASH_KEY", key)
+    return "HASH_KEY"
+
+
+def list_hashes(key: str, count: int) -> list[tuple[str]]:
+    return [(hmac.digest(key.encode(), f"{SECRET}-{n}".encode(), "sha256").hex(),) for n in range(1, count + 1)]
+
+
+def add_row(origin: Origin, number: int) -> None:
+    origin.execute(f"INSERT INTO people (id, email) VALUES ({number}, '{SECRET}-{number}')")
+    origin.execute(f"INSERT INTO cities (id) VALUES ({number})")
+
+
+@for_kinds("sqlite", "postgresql-changes")
+def test_another_mask_key_stops_a_table_until_it_is_restored_or_refreshed(origin: Origin) -> None:
+    origin.write_table(build_rows(), "cities")
+    cursor = {} if origin.follows_log else {"incremental": {"field": "id"}}
+    origin.write_task(transform=[build_hash_mask(store_key("first key"))], mode="incremental", **cursor)
+    origin.run()
+    store_key("second key")
+    add_row(origin, 3)
+    told = origin.run(fails=True)
+    assert "the mask_key HASH_KEY has changed" in told
+    assert f"`collect run {origin.name} --full-refresh --stream people`" in told
+    assert origin.select("email") == list_hashes("first key", 2)
+    assert len(origin.select("id", "cities")) == 3
+    assert "HASH_KEY has changed" in origin.run(fails=True)
+    store_key("first key")
+    origin.run()
+    assert origin.select("email") == list_hashes("first key", 3)
+    for key, options in (("second key", "--stream people"), ("third key", "")):
+        store_key(key)
+        origin.run(f"--full-refresh --yes {options}")
+        assert origin.select("email") == list_hashes(key, 3)
+    store_key("first key")
+    add_row(origin, 4)
+    assert "HASH_KEY has changed" in origin.run(fails=True)
+    assert origin.select("email") == list_hashes("third key", 3)
+
+
+@pytest.mark.parametrize("mode", ["replace", "append", "upsert"])
+def test_another_mask_key_stops_a_full_run_only_if_it_keeps_rows(origin: Origin, mode: str) -> None:
+    sink = {"plugin": "sql", "path": f"{origin.name}/copy.db", "table": "{stream}", "mode": mode}
+    origin.write_task(sink, transform=[build_hash_mask(store_key("first key"))])
+    origin.run()
+    store_key("second key")
+    if mode != "replace":
+        assert "HASH_KEY has changed" in origin.run(fails=True)
+        assert origin.select("email") == list_hashes("first key", 2)
+    origin.run("" if mode == "replace" else "--full-refresh --yes")
+    assert origin.select("email") == list_hashes("second key", 2)
+
+
+@pytest.mark.slow
+def test_a_mask_key_stays_bound_between_copies_and_after_their_handover(origin: Origin, mesh: RunningNode) -> None:
+    def copy(key: str, *options: str, code: int = OK) -> str:
+        arguments = [f"{origin.name}/source.db", f"{origin.name}/copy.db", "--table=people", "--incremental=id"]
+        arguments += [f"--set=name={origin.name}", f"--set=transform={json.dumps([build_hash_mask('HASH_KEY')])}"]
+        done = subprocess.run(
+            [*COMMAND, *arguments, *options], cwd=mesh.root, env=os.environ | {"HASH_KEY": key}, capture_output=True,
+            text=True, check=False,
+        )  # fmt: skip
+        assert done.returncode == code, done.stderr
+        return done.stderr
+
+    origin.write_table(build_rows(), "cities")
+    copy("first key")
+    add_row(origin, 3)
+    told = copy("second key", code=FAILED)
+    assert "the mask_key HASH_KEY has changed" in told
+    assert "repeat the command with --full-refresh" in told
+    assert origin.select("email") == list_hashes("first key", 2)
+    copy("second key", "--full-refresh", "--yes")
+    copy("second key", "--save", str(file := mesh.root / f"{origin.name}.toml"))
+    store_key("first key")
+    add_row(origin, 4)
+    origin.is_submitted = True
+    assert "continues where the command ended" in origin.collect(f"submit {file}")
+    origin.collect("task wait NAME --timeout 20s", OK, FAILED)
+    assert "HASH_KEY has changed" in origin.run(fails=True)
+    assert origin.select("email") == list_hashes("second key", 3)
+    store_key("second key")
+    origin.run()
+    assert origin.select("email") == list_hashes("second key", 4)
 
 
 def test_holding_back_can_be_turned_off(origin: Origin) -> None:
