@@ -17,7 +17,7 @@ from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
 from node.execution.pipeline import rewinds
 from node.spec.units import format_duration
-from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE
+from plugins.changes.stops import DELIVERY_CODE, MASK_KEY_CODE, UNMASKED_CODE
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
@@ -46,6 +46,7 @@ _CAUSES = {
     "dead-letters": "too many records were rejected",
     "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
     "field": "a field is missing or has an unusable value",
+    MASK_KEY_CODE: "the value of a mask_key has changed (restore it)",
     "nothing-usable": "no record was usable",
     "program": "a program has failed",
     "query": "the database has refused the query",
