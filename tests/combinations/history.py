@@ -314,7 +314,18 @@ class History:
             self._check_secrecy()
         self._touch_rows()
         self._wait_for_restart()
-        assert self._run(), "the table stays stopped"
+        if not self._run():
+            self._confirm_rename()
+
+    def _confirm_rename(self) -> None:
+        """A later run has seen the column under a name that `keep` hides, so the way back may expose hidden values."""
+        may_expose = self.case.transform == "keep" and has_neighbor(self.case)
+        assert may_expose, "the table stays stopped"
+        assert "may be exposed" in self._task.find_stop(), "the table stays stopped"
+        self._task.refresh()
+        self._model.start_over()
+        poll(lambda: not self._task.find_stop())
+        assert self._check_run(), "a full refresh does not start the table again"
 
     def widen_column(self) -> None:
         self._source.widen_column("qty")
@@ -414,7 +425,8 @@ class History:
         """Damage the sink, and change the source so that no cursor shows it."""
         prices = Counter(row["price"] for row in self._model.read_copy())
         rows = [row for row in self._model.read_source() if row["qty"] >= 10 and prices[int(row["price"])] == 1]
-        self._sink.damage_row(int(rows[0]["price"]))
+        if self._sink.damage_row(price := int(rows[0]["price"])):
+            self._model.damage_row(price)
         changed, deleted = (row["id"] for row in rows[-2:])
         self._change_source(
             f"UPDATE {TABLE} SET qty = qty + 1 WHERE id = {changed}", f"DELETE FROM {TABLE} WHERE id = {deleted}"

@@ -17,6 +17,11 @@ def _hash_text(text: str | None) -> str | None:
     return None if text is None else hmac.digest(MASK_KEY.encode(), text.encode(), "sha256").hex()
 
 
+def _has_values(row: str, wanted: str) -> bool:
+    stored = json.loads(row)
+    return all(stored.get(name) == value for name, value in json.loads(wanted).items())
+
+
 class Model:
     """The table `items` is the source. The table `copy` has the rows of the sink, as JSON.
 
@@ -31,6 +36,7 @@ class Model:
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self.db.row_factory = sqlite3.Row
         self.db.create_function("hmac", 1, _hash_text)
+        self.db.create_function("has_values", 2, _has_values)
         self.db.execute(f"CREATE TABLE {TABLE} ({', '.join(COLUMNS)})")
         self.db.execute("CREATE TABLE copy (key UNIQUE, row, is_deleted DEFAULT false)")
 
@@ -72,6 +78,9 @@ class Model:
             FROM {self._select_source()} WHERE version > {self.cursor if case.has_cursor and not reads_all else 0}
         """)
         self._remove_rows(reads_all=reads_all)
+        if reads_all:  # a repair writes no row that is right, so such a row keeps the value of a dropped column
+            is_right = "key = input.key AND has_values(row, input.row) AND NOT is_deleted"
+            self.db.execute(f"DELETE FROM input WHERE EXISTS (SELECT * FROM copy WHERE {is_right})")
         self.db.execute("REPLACE INTO copy (key, row) SELECT key, row FROM input WHERE is_selected AND NOT is_bad")
         [self.cursor] = self.db.execute(f"SELECT max(coalesce(max(version), 0), {self.cursor}) FROM {TABLE}").fetchone()
 
@@ -114,6 +123,10 @@ class Model:
         """Store the rows that the last run has rejected, with this price."""
         corrected = f"json_set(row, '$.price', {price})"
         self.db.execute(f"REPLACE INTO copy (key, row) SELECT key, {corrected} FROM input WHERE is_selected AND is_bad")
+
+    def damage_row(self, price: int) -> None:
+        is_chosen = f"json_extract(row, '$.price') = {price}"
+        self.db.execute(f"UPDATE copy SET row = json_set(row, '$.price', -1) WHERE {is_chosen}")
 
     def start_over(self) -> None:
         """Empty the sink. An upsert into MongoDB only writes the rows again, as its documentation says."""

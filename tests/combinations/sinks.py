@@ -68,13 +68,16 @@ class SinkTable:
         assert isinstance(self._target, SqlTarget)
         self._target.fetch_rows(f"CREATE UNIQUE INDEX added ON {TABLE} ({column})")
 
-    def damage_row(self, price: int) -> None:
-        """Change the price of the row that has this one, if the system lets its own client do that."""
+    def damage_row(self, price: int) -> bool:
+        """Change the price of the row that has this one. Returns False if the system's client cannot do that."""
         if isinstance(self._target, MongoTarget):
             with self._target.open_collection(TABLE) as collection:
                 collection.update_many({"price": price}, {"$set": {"price": -1}})
         elif isinstance(self._target, SqlTarget) and "user_upsert" not in self._target.refuses:
             self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}")
+        else:
+            return False
+        return True
 
     def delete_rows(self) -> None:
         if isinstance(self._target, MongoTarget):
