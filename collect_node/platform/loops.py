@@ -30,6 +30,14 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
+def run_standard_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine as `asyncio.run` does, on a loop of the standard library on which all database drivers work.
+
+    MySQL's driver cannot start TLS on the default loop of Windows. So there this is `run_loop`, without subprocesses.
+    """
+    return run_loop(main) if sys.platform == "win32" else asyncio.run(main)
+
+
 async def connect_socket(protocol: Callable[[], asyncio.Protocol], end: socket.socket) -> None:
     """Attach a protocol to one end of a `socket.socketpair`."""
     loop = asyncio.get_running_loop()

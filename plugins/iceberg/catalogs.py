@@ -3,7 +3,6 @@
 A commit is tried once. If its outcome is unknown it raises, and the caller must not delete the files that it names.
 """
 
-import asyncio
 import contextlib
 import re
 import uuid
@@ -16,6 +15,7 @@ from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import update
 from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil
 
+from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from plugins.http.fetch import HttpResponse
 from plugins.iceberg.files import TableFiles, normalize_location
@@ -145,11 +145,11 @@ class SqlCatalog(Catalog):
         self.label = f"the catalog {options.name!r} in {options.url}"
 
     def load(self) -> Version | None:
-        location = asyncio.run(self._read_location())
+        location = run_standard_loop(self._read_location())
         return self._read_version(location) if location else None
 
     def create(self, metadata: TableMetadata) -> Version | None:
-        asyncio.run(self._create_tables())
+        run_standard_loop(self._create_tables())
         location = self._replace_metadata("", metadata)
         return Version(location, metadata) if location else None
 
@@ -168,7 +168,7 @@ class SqlCatalog(Catalog):
         name = f"{int(number[1]) + 1 if number else 0:05}-{uuid.uuid4()}.metadata.json"
         location = f"{self.files.location}/metadata/{name}"
         self.files.new_output(location).write(metadata.model_dump_json().encode())
-        if asyncio.run(self._swap_location(expected, location)):
+        if run_standard_loop(self._swap_location(expected, location)):
             return location
         self.files.delete(location)
         return ""

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import ssl
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -130,19 +131,17 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
 
 
 async def _run_program(command: Sequence[str], environment: dict[str, str]) -> str:
-    pipe = asyncio.subprocess.PIPE
+    pipe = subprocess.PIPE
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command, env=environment, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+        process = subprocess.Popen(  # noqa: S603, ASYNC220 -- the loop has no subprocesses on Windows
+            command, env=environment, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe
         )
     except OSError as error:
         raise Permanent(f"cannot run {command[0]}: {error.strerror}", code="pg_dump") from None
     try:
-        output, errors = await process.communicate()
+        output, errors = await asyncio.to_thread(process.communicate)
     finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+        process.kill()  # if the call was cancelled; the thread then reaps it
     if process.returncode:
         reason = errors.decode(errors="replace").strip().partition("\n")[0].removeprefix("pg_dump: error: ")
         raise Permanent(f"pg_dump has failed: {reason}", code="pg_dump")

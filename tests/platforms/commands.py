@@ -225,6 +225,7 @@ def check_server() -> None:
     source = os.environ["SOURCE_URL"]
     sink = os.environ["SINK_URL"]
     run_collect("copy", "shop.db", source)
+    run_collect("diff", "shop.db", source)
     run_collect("migrate", source, sink, "--yes")
     run_collect("copy", sink, "back.parquet", "--table", "orders")
     assert read_parquet("back.parquet") == ROWS

@@ -1,6 +1,5 @@
 """The commands for named connections. They work on the mesh, or else on the user's own file."""
 
-import asyncio
 import getpass
 import os
 import re
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.client.contexts import get_current_context
+from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import (
     ConnectionChange,
@@ -283,7 +283,7 @@ def _probe_connection(
     name: str, tenant: str | None, endpoint: Endpoint, *, is_local: bool, streams: bool, schema: str | None = None
 ) -> ConnectionTest:
     if _should_use_file(endpoint, is_local=is_local, needs_mesh=bool(tenant)):
-        return asyncio.run(_probe_locally(name, streams=streams, schema=schema or ""))
+        return run_standard_loop(_probe_locally(name, streams=streams, schema=schema or ""))
 
     async def ask_mesh(client: AsyncClient) -> ConnectionTest:
         try:

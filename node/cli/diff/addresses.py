@@ -1,6 +1,5 @@
 """`collect diff SOURCE SINK`: compares what `collect copy` would read with what the sink holds, in this process."""
 
-import asyncio
 import contextlib
 import dataclasses
 import tempfile
@@ -11,6 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import ShardPlan
 from collect_node.schema.diff import DiffResult
 from node.calls import Call
@@ -61,7 +61,7 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     if comparison.repair and not comparison.confirmed:
         result = _confirm_and_repair(job, comparison, rate)
     else:
-        result = asyncio.run(_compare_copy(job, comparison, rate))
+        result = run_standard_loop(_compare_copy(job, comparison, rate))
     for stream in result.streams:
         stream.error = stream.error and translate_message(stream.error)
         stream.notes = [*map(translate_message, stream.notes)]
@@ -70,12 +70,12 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
 
 def _confirm_and_repair(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
     """Compare all tables before any is changed, and ask if their repair would destroy data."""
-    result = asyncio.run(_compare_copy(job, replace(comparison, repair=False), rate))
+    result = run_standard_loop(_compare_copy(job, replace(comparison, repair=False), rate))
     if not any(stream.remaining for stream in result.streams):
         return replace(result, repair=True)
     losses = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in result.list_losses()]
     confirm_losses(losses, yes=False)
-    return asyncio.run(_compare_copy(job, replace(comparison, confirmed=bool(losses)), rate))
+    return run_standard_loop(_compare_copy(job, replace(comparison, confirmed=bool(losses)), rate))
 
 
 @contextlib.asynccontextmanager

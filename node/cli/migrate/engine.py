@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -40,7 +41,7 @@ _REFUSAL_REMEDY = "correct them in the source, or change the sink's table"
 class CopyChild:
     """One running `collect copy`."""
 
-    def __init__(self, process: asyncio.subprocess.Process, output: IO[bytes], errors: IO[bytes]) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], output: IO[bytes], errors: IO[bytes]) -> None:
         self._process = process
         self._files = (output, errors)
         self._shown_bytes = 0
@@ -49,7 +50,7 @@ class CopyChild:
 
     @property
     def has_ended(self) -> bool:
-        return self._process.returncode is not None
+        return self._process.poll() is not None
 
     def show_retries(self) -> None:
         """Pass on the errors after which it tries again. A change stream never gives up."""
@@ -62,7 +63,7 @@ class CopyChild:
 
     async def wait(self) -> CopyResult:
         if self._result is None:
-            code = await self._process.wait()
+            code = await asyncio.to_thread(self._process.wait)
             for file in self._files:
                 file.seek(0)
             self._result = parse_result(self._files[0].read(), self._files[1].read(), code)
@@ -74,7 +75,7 @@ class CopyChild:
         self._process.stdin.close()
         try:
             async with asyncio.timeout(STOP_TIMEOUT):
-                await self._process.wait()
+                await asyncio.to_thread(self._process.wait)
         except TimeoutError:
             kill_process_group(self._process.pid)
         await self.wait()
@@ -111,10 +112,10 @@ class CopyEngine:
         variables = {"XDG_STATE_HOME": str(self._folder / name)}
         shows_bars = sys.stderr.isatty() and not arguments.follow
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-            process = await asyncio.create_subprocess_exec(
-                *find_command(None),
-                ARGUMENTS_FROM_STDIN,
-                stdin=asyncio.subprocess.PIPE,
+            process = subprocess.Popen(  # noqa: S603, ASYNC220 -- the loop has no subprocesses on Windows
+                [*find_command(None), ARGUMENTS_FROM_STDIN],
+                bufsize=0,
+                stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=None if shows_bars else errors,
                 **build_child_options(files=self._locks, is_detached=True, variables=variables),
@@ -122,7 +123,8 @@ class CopyEngine:
             child = CopyChild(process, output, errors)
             try:
                 assert process.stdin is not None
-                process.stdin.write(msgspec.json.encode(words) + b"\n")
+                with contextlib.suppress(OSError):  # it has ended already, and its result says why
+                    process.stdin.write(msgspec.json.encode(words) + b"\n")
                 yield child
             finally:
                 await child.stop()

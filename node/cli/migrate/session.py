@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.losses import Loss
 from node.cli.copy.messages import translate_message
@@ -42,7 +43,7 @@ def run_migration(arguments: MigrationArguments, output: str) -> int:
     session = MigrationSession(arguments, prints_text=output == "table")
     try:
         with keep_only_critical_logs():
-            asyncio.run(run_until_signal(session.run()))
+            run_standard_loop(run_until_signal(session.run()))
         code = OK if session.report.verdict in ("safe to switch", "ready", "given up") else FAILED
     except (KeyboardInterrupt, asyncio.CancelledError):
         code = session.report_failure("interrupted", INTERRUPTED)

@@ -1,6 +1,5 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
-import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.platform.loops import run_standard_loop
 from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
 from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
@@ -66,7 +66,7 @@ def try_task(
         print_warning(f"{label}: {hint}")
     if settings.source is None:
         settings = _allow_source_host(settings, tasks[0].spec.source)
-    result = asyncio.run(_run_trial(tasks[0], settings, connections, max(1, records), stream))
+    result = run_standard_loop(_run_trial(tasks[0], settings, connections, max(1, records), stream))
     for warning in result.warnings:
         print_warning(warning)
     folders = {name: str(root.path) for name, root in settings.roots.items()}
