@@ -14,6 +14,8 @@ from urllib.request import urlopen
 SOURCE = Path(__file__).resolve().parent.parent
 PACKAGES = {"collect_node", "gossip", "node", "plugins", "sharding", "state", "tui"}
 ROWS = 500
+START_SECONDS = 180
+"""The first start compiles every module, and CI runs the quick tests beside it."""
 OWN_PLUGIN = """
 from plugins.transforms.fields import FieldsTransform
 
@@ -185,7 +187,7 @@ def check_copy(commands: Path, work: Path, client_python: Path) -> None:
 
 
 def wait_for_address(node: "subprocess.Popen[bytes]", log: Path) -> str:
-    end = time.monotonic() + 30
+    end = time.monotonic() + START_SECONDS
     while time.monotonic() < end and node.poll() is None:
         if match := re.search(r"^http +(\S+)$", log.read_text(errors="replace"), re.MULTILINE):
             return match[1]
