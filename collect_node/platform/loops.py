@@ -33,7 +33,8 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
 def run_standard_loop(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine as `asyncio.run` does, on a loop of the standard library on which all database drivers work.
 
-    MySQL's driver cannot start TLS on the default loop of Windows. So there this is `run_loop`, without subprocesses.
+    On Windows it uses the loop of `run_loop`, because MySQL's driver cannot start TLS on the default one. That loop
+    cannot start subprocesses.
     """
     return run_loop(main) if sys.platform == "win32" else asyncio.run(main)
 

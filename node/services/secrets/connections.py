@@ -299,7 +299,7 @@ class ConnectionRoutes:
         return _format_task_names(sorted(names))
 
     async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
-        call = MapDependentTasks(keys, only_full_copies=False)
+        call = MapDependentTasks(keys)
         answers = [answer for answer in (await self._host.ask_live_nodes(call)).values() if answer]
         users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
         return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
