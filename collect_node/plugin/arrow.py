@@ -227,6 +227,15 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
     return None
 
 
+def keeps_spelling(column: pa.ChunkedArray, cast: pa.ChunkedArray) -> bool:
+    """Check quickly that a cast changes the spelling of no text. False may also mean "unknown"."""
+    if from_arrow_type(column.type).kind != "text":
+        return True
+    if from_arrow_type(cast.type).kind not in ("boolean", "date", "decimal", *types.INTEGER_RANGES):
+        return False
+    return bool(pc.all(pc.equal(cast.cast(pa.string()), column.cast(pa.string())), min_count=0).as_py())
+
+
 def replace_with_nulls(texts: pa.ChunkedArray, null_texts: Collection[str]) -> pa.ChunkedArray:
     """Return a column of text with null in place of each of `null_texts`."""
     is_null = pc.is_in(texts, pa.array(null_texts, pa.string()))

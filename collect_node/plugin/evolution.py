@@ -10,7 +10,8 @@ through it. Afterwards `schema` says which columns the destination must have.
     a value that does not fit an inferred column   widens the column if that is possible without loss
     any other value that does not fit              makes its record a dead letter
     a text key that an integer column would respell   makes its record a dead letter, as "7.0" would become 7
-    a text key that a decimal, float or uuid column respells   is counted; a dead letter if its batch has both spellings
+    a text key that any other column respells      is counted; a dead letter if its batch has both spellings
+    a wider column that respells the stored text keys   is reported
     a text column in the user's JSON column        is parsed
     a new field `Id` beside the user's column `id`    stops the stream
     a zero date that the sink cannot hold          becomes null, and is counted
@@ -18,11 +19,13 @@ through it. Afterwards `schema` says which columns the destination must have.
     two fields for one column, as `Id` and `id`    stop the stream; if they come in different batches, they are counted
 
 Each change to an existing destination is reported to the user.
+
+A batch does not know the keys of earlier batches. So each value has one standard spelling, and only a text key in that
+spelling is stored unreported.
 """
 
 import contextlib
 import json
-import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from decimal import Decimal
@@ -40,6 +43,7 @@ from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
     build_converter,
+    convert_value,
     has_python_form,
     infer_type,
     is_number_like_code,
@@ -56,10 +60,8 @@ _ZERO_DATE = "a zero date was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
 _NULL_REMEDY = " in the source"
-_RESPELLED_KEY = (
-    "a text key was stored in another spelling, so two keys may have become one; make the column text, or cast the "
-    "field with the transform `fields` if the spelling does not matter"
-)
+_KEY_REMEDY = "make the column text, or cast the field with the transform `fields` if the spelling does not matter"
+_RESPELLED_KEY = f"a text key was stored in another spelling, so two keys may have become one; {_KEY_REMEDY}"
 
 
 def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -120,35 +122,44 @@ def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
     return parsed, misfits
 
 
+def _has_text_keys(field: Field | None, target: Type) -> bool:
+    """Check whether two spellings in a key field are two keys, although a column of this type makes them one value.
+
+    A CSV file has no types, so it can only write a time, a boolean or a UUID as text: its key is that value. Its
+    numbers are text keys, because they may be codes, such as the versions 1.1 and 1.10.
+    """
+    if field is not None and field.null_texts:
+        return target.kind in ("decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES)
+    return (field is None or field.type.kind == "text") and target.kind not in ("text", "json")
+
+
 def _spell_key(value: Any, target: Type) -> str:
-    """Return one text for all equal values. A number has the scale of its column, or else no trailing zeros."""
-    if not isinstance(value, Decimal | float):
+    """Return the standard spelling: the JSON form. A number has the scale of its column, or else no trailing zeros."""
+    if type(value) is int:
         return str(value)
+    if not isinstance(value, Decimal | float):
+        return str(convert_value(value, types.TEXT))
     text = format(Decimal(str(value or abs(value))), "f")
     return text.rstrip("0").removesuffix(".") if "." in text and target.precision is None else text
 
 
-def _count_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> int:
-    """Count the texts that could share their row with a key of another batch.
+def _find_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> tuple[int, dict[int, str]]:
+    """Return the number of texts that are not in the standard spelling, and the reasons of the misfits by index.
 
-    They are not refused, because a source may write all its keys in that way, such as UUIDs in upper case.
+    The former are not refused, because a source may write all its keys in that way, such as UUIDs in upper case. An
+    interval has no standard spelling: the database decides whether "1 day" equals "24 hours".
     """
-    return sum(
-        type(text) is str and isinstance(value, Decimal | float | uuid.UUID) and text != _spell_key(value, target)
-        for text, value in zip(texts, converted, strict=True)
-    )
-
-
-def _find_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> dict[int, str]:
-    """Return the texts that could share their row with another key, because their conversion changes the spelling."""
+    count = 0
     spellings: dict[str, str] = {}
     misfits = {}
     for index, (text, value) in enumerate(zip(texts, converted, strict=True)):
-        if type(text) is str:
-            first = str(value) if type(value) is int else spellings.setdefault(_spell_key(value, target), text)
+        if type(text) is str and value is not None:
+            standard = _spell_key(value, target)
+            count += text != standard or target.kind == "interval"
+            first = standard if type(value) is int else spellings.setdefault(standard, text)
             if first != text:
                 misfits[index] = f"it would be the same key as {first!r}"
-    return misfits
+    return count, misfits
 
 
 def build_same_column_error(first: str, second: str) -> Permanent:
@@ -240,9 +251,11 @@ class SchemaEvolution:
             column = self.get_column(name)
             own = fields[name].type
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
-            needs_rows = self._parses_json(fields[name], column) or self._converts_text_key(name, fields[name], column)
+            needs_rows = self._parses_json(fields[name], column)
             cast = None if is_json_form or needs_rows else self._cast_column(table[name], fields[name], column)
             if cast is None or (cast.null_count and not column.nullable):
+                return None
+            if self._converts_text_key(name, fields[name], column) and not arrow.keeps_spelling(table[name], cast):
                 return None
             table = table.set_column(index, name, cast)
             self._count_other_spelling(name, fields[name], len(cast) - cast.null_count)
@@ -262,9 +275,7 @@ class SchemaEvolution:
         return is_chosen and column.type.kind == "json" and holds_plain_text(field)
 
     def _converts_text_key(self, name: str, field: Field | None, column: Field) -> bool:
-        is_fraction = column.type.kind in ("decimal", *types.FLOAT_KINDS)
-        is_text = field is None or field.type.kind == "text" or (is_fraction and bool(field.null_texts))
-        return name in self._key and is_text and column.type.kind not in ("text", "json")
+        return name in self._key and _has_text_keys(field, column.type)
 
     def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":
         from collect_node.plugin import arrow
@@ -435,6 +446,7 @@ class SchemaEvolution:
         codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
         if self._parses_json(field, column):
             values, codes = _parse_json_texts([value or None for value in values] if own is None else values)
+        earlier_type = column.type
         converted, misfits = self._convert_values(column, own, values)
         while misfits and own is None:
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
@@ -444,8 +456,7 @@ class SchemaEvolution:
                 break
             converted, misfits = self._convert_values(column, own, values)
         if self._converts_text_key(name, field, column):
-            misfits = _find_respelled_keys(values, converted, column.type) | misfits
-            self._count_changed_values(column, _RESPELLED_KEY, _count_respelled_keys(values, converted, column.type))
+            misfits = self._check_text_keys(column, earlier_type, values, converted) | misfits
         for text, count in nulls.items():
             self._count_null_texts(column, text, count)
         for index, reason in (misfits | codes).items():
@@ -458,6 +469,20 @@ class SchemaEvolution:
             for index in (index for index, value in enumerate(converted) if value is None):
                 errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
         return converted
+
+    def _check_text_keys(
+        self, column: Field, earlier_type: Type, values: list[Any], converted: list[Any]
+    ) -> dict[int, str]:
+        """Report the keys that may share their row with a key of another batch, and return the misfits."""
+        gains_time = (earlier_type.kind, column.type.kind) == ("date", "datetime")
+        if (gains_time or earlier_type.scale != column.type.scale) and str in map(type, values):
+            self._context.warn(
+                f"the key column {column.name} was widened from {earlier_type} to {column.type}, which changes the "
+                f"spelling of its keys, so two keys may become one; {_KEY_REMEDY}"
+            )
+        count, misfits = _find_respelled_keys(values, converted, column.type)
+        self._count_changed_values(column, _RESPELLED_KEY, count)
+        return misfits
 
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
         """In a table that sites share, the rows and the declared types of the other sites must still fit."""

@@ -137,10 +137,12 @@ class Destination:
 
     def __init__(self, stored: Schema, **options: Any) -> None:
         self.changes: list[str] = []
+        self.warnings: list[str] = []
         self.changed_values: list[tuple[str, str, int]] = []
         context = msgspec.structs.replace(
             make_context(None),
             report_schema_change=self.changes.append,
+            warn=self.warnings.append,
             count_changed_values=lambda *count: self.changed_values.append(count),
         )
         self.evolution = SchemaEvolution(context, stored, **options)
@@ -168,6 +170,13 @@ def test_a_declared_type_widens_its_column_and_says_so() -> None:
         ("decimal", "0", "-0"),
         ("float64", "0.1", "0.10"),
         ("uuid", "0000000a-0000-1000-8000-000000000001", "0000000A-0000-1000-8000-000000000001"),
+        ("date", "2024-01-01", "2024-01-01 00:00"),
+        ("time", "10:00:00", "10:00"),
+        ("datetime", "2024-01-01T00:00:00", "2024-01-01"),
+        ("timestamp", "2024-01-01T00:00:00Z", "2024-01-01 00:00:00+00:00"),
+        ("duration", "24:00:00", "1 day, 0:00:00"),
+        ("boolean", "true", "t"),
+        ("binary", "QQ==", "QR=="),
     ],
 )
 def test_two_text_keys_do_not_become_one_silently(kind: str, usual: str, other: str) -> None:
@@ -188,6 +197,53 @@ def test_a_csv_key_is_still_a_text_if_a_fraction_was_inferred_for_it() -> None:
     for text, counts in (("1.1", []), ("1.10", [1])):
         assert table.evolution.convert_batch(Batch("", [{"a": text}], 0, 1, schema=schema)) == {"a": [Decimal("1.1")]}
         assert [count for _, _, count in table.changed_values] == counts
+
+
+def test_a_text_key_in_an_interval_column_is_always_counted() -> None:
+    table = Destination(build_schema(a="interval"), key=["a"], fixed=["a"])
+    table.write("1 day", "24 hours", declared="text")
+    assert [count for _, _, count in table.changed_values] == [2]
+
+
+def build_csv_batch(inferred: str, *texts: str) -> Batch:
+    schema = Schema((Field("a", parse_type(inferred), inferred=True, null_texts=("",)),))
+    return Batch("", Columns(pa.table({"a": texts})), 0, 1, schema=schema)
+
+
+def test_a_wider_scale_of_a_text_key_is_reported_once() -> None:
+    table = Destination(build_schema(a="decimal(18,1)"), key=["a"])
+    for text, warnings in (("1.1", 0), ("2.25", 1), ("1.10", 1)):
+        table.evolution.convert_batch(build_csv_batch("decimal(18,2)", text))
+        assert len(table.warnings) == warnings
+    assert "two keys may become one" in table.warnings[0]
+
+
+@pytest.mark.parametrize(("inferred", "text"), [("int64", "7.0"), ("int64", "+7"), ("int64", "-0"), ("decimal", "7.0")])
+def test_a_csv_key_is_not_respelled_by_an_integer_column(inferred: str, text: str) -> None:
+    evolution = Destination(build_schema(a="int64"), key=["a"], fixed=["a"]).evolution
+    assert evolution.cast_table(build_csv_batch(inferred, text)) is None
+    with pytest.raises(RecordsRefused, match="it would be the same key"):
+        evolution.convert_batch(build_csv_batch(inferred, text))
+
+
+@pytest.mark.parametrize(
+    ("inferred", "kind", "text"),
+    [
+        ("int64", "int64", "-7"),
+        ("decimal(18,2)", "decimal(18,2)", "1.50"),
+        ("date", "date", "2024-01-01"),
+        ("datetime", "datetime", "2024-01-01 10:00:00"),
+        ("timestamp", "timestamp", "2024-01-01T10:00:00.000+01:00"),
+        ("text", "boolean", "t"),
+        ("text", "uuid", "0000000A-0000-1000-8000-000000000001"),
+    ],
+)
+def test_an_ordinary_csv_key_stays_in_arrow_and_is_not_reported(inferred: str, kind: str, text: str) -> None:
+    table = Destination(build_schema(a=kind), key=["a"], fixed=["a"])
+    assert table.evolution.cast_table(build_csv_batch(inferred, text)) is not None
+    table.evolution.convert_batch(build_csv_batch(inferred, text))
+    assert not table.changed_values
+    assert not table.warnings
 
 
 def test_another_declared_type_stops_with_both_remedies() -> None:
