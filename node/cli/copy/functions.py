@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.platform.paths import to_slashes
 from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
+from node.cli.copy.messages import JSON_REMEDY
 from node.cli.failures import UsageError
 from node.config.config import ExecConfig
 from node.spec.functions import get_function_name
@@ -27,7 +28,7 @@ def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
         elif not REFERENCE.fullmatch(reference):
             raise UsageError(f"--transform {value}: write the function as {REFERENCE_FORMS}")
         if not isinstance(transforms := task.setdefault("transform", []), list):
-            raise UsageError("--set transform: write a list of tables")
+            raise UsageError(f"--set transform: expected a list; {JSON_REMEDY}")
         transforms.append({"plugin": "python", "function": reference})
     return folders
 

@@ -8,6 +8,8 @@ from collect_node.schema.tasks import ProblemItem
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import FAILED, CommandError, format_json, sanitize_text
 
+JSON_REMEDY = """write it as JSON, such as --set 'transform=[{"plugin": "fields", "drop": ["note"]}]'"""
+_EXPECTS_JSON = re.compile(r"[Ee]xpected `?(array|object|a table)\b.*, got (`?str`?|a string)$")
 _ARGUMENTS = {
     "/source/url": "source", "/source/path": "source", "/sink/url": "sink", "/sink/path": "sink",
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",
@@ -104,7 +106,9 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
             label = f"--{match[1]} {match[2]}".strip()
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
         parts = [f"{label}{'' if item.value in (None, '***') else f' {shown}'}: {item.message}"]
-        if item.allowed not in (None, []):
+        if not file and _EXPECTS_JSON.match(item.message):
+            parts.append(JSON_REMEDY)
+        elif item.allowed not in (None, []):
             values = item.allowed if isinstance(item.allowed, list) else [item.allowed]
             parts.append(f"allowed: {', '.join(str(value) for value in values if 'root' not in str(value))}")
         lines.append(translate_message("; ".join(filter(None, [*parts, item.remedy])), has_file=bool(file)))

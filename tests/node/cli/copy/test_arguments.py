@@ -135,3 +135,23 @@ def test_a_database_may_get_a_history(more: list[str], monkeypatch: pytest.Monke
     assert run_command(["copy", *addresses, "--follow", *more, "--save", "t.toml"]) == 0
     assert "on_delete" not in tomllib.loads(Path("t.toml").read_text())["sink"]
     assert run_command(["copy", *addresses, "--follow", "--set", "sink.on_delete=keep", "--save", "kept.toml"]) == 2
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        ['transform=[{plugin = "fields"}]'],
+        ['transform=[{plugin = "fields"}]', "--transform", "clean.py:clean"],
+        ['source.types={id = "text"}'],
+    ],
+)
+def test_toml_in_a_setting_is_refused_with_an_example_that_works(
+    more: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    Path("a.csv").touch()
+    command = ["copy", "a.csv", "b.jsonl", "--save", "t.toml"]
+    assert run_command([*command, "--set", *more]) == 2
+    _, example = capsys.readouterr().err.split("write it as JSON, such as ")
+    assert run_command([*command, *shlex.split(example.splitlines()[0])]) == 0
