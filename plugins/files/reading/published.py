@@ -33,24 +33,33 @@ class PublishedParts(FileLocation):
         return self._manifests.find_file(name)
 
     def _list_parts(self, manifest: StoredFile) -> list[StoredFile]:
-        def require_file(name: str) -> StoredFile:
-            if (file := self.find_file(manifest.name.removesuffix(MANIFEST_FILE) + name)) is None:
-                problem = f"{manifest.name} lists {name}, which is missing"
-                raise Retryable(f"{problem}; it was deleted, or a new run is being published", code="source-missing")
-            return file
-
-        def open_page(name: str) -> IO[bytes]:
-            return require_file(name).open()
-
-        with translate_read_errors(manifest.name), manifest.open() as file:
-            content = file.read()
-        try:
-            pages = [*walk_manifest(open_page, content)]
-            names = [str(part["file"]) for parts in reversed(pages) for part in parts if part.get("file")]
-            is_complete = json.loads(content)["complete"]
-        except (ValueError, LookupError, TypeError, AttributeError):
-            problem = f"{manifest.name} is damaged, or is not the manifest of a sink of collect-node"
-            raise Permanent(f"{problem}; name the files with a wildcard instead", code="source-damaged") from None
+        names, is_complete = list_published_names(self._manifests, manifest)
         if not is_complete:
             self._warn(f"{manifest.name}: the run that has written this folder was incomplete, so rows may be missing")
-        return [*map(require_file, names)]
+        return [_require_file(self._manifests, manifest, name) for name in names]
+
+
+def list_published_names(location: FileLocation, manifest: StoredFile) -> tuple[list[str], bool]:
+    """Return the names that the files of a manifest have in the location, and whether the result is complete."""
+    folder = manifest.name.removesuffix(MANIFEST_FILE)
+
+    def open_page(name: str) -> IO[bytes]:
+        return _require_file(location, manifest, folder + name).open()
+
+    with translate_read_errors(manifest.name), manifest.open() as file:
+        content = file.read()
+    try:
+        pages = [*walk_manifest(open_page, content)]
+        names = [f"{folder}{part['file']}" for parts in reversed(pages) for part in parts if part.get("file")]
+        return names, json.loads(content)["complete"]
+    except (ValueError, LookupError, TypeError, AttributeError):
+        problem = f"{manifest.name} is damaged, or is not the manifest of a sink of collect-node"
+        raise Permanent(f"{problem}; name the files with a wildcard instead", code="source-damaged") from None
+
+
+def _require_file(location: FileLocation, manifest: StoredFile, name: str) -> StoredFile:
+    if (file := location.find_file(name)) is None:
+        listed = name.removeprefix(manifest.name.removesuffix(MANIFEST_FILE))
+        problem = f"{manifest.name} lists {listed}, which is missing"
+        raise Retryable(f"{problem}; it was deleted, or a new run is being published", code="source-missing")
+    return file

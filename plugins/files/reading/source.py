@@ -55,7 +55,8 @@ from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
-from plugins.files.reading.seen_files import find_unread_segments
+from plugins.files.reading.replaced_results import SinkFolders
+from plugins.files.reading.seen_files import UnreadSegments, find_unread_segments
 from plugins.files.reading.shards import (
     Segment,
     build_shard_plan,
@@ -725,11 +726,10 @@ class FileSource(Source[FileOptionsT]):
             self._plan_schema(request, whole)
             return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
         seen_files = request.source_state
-        new, replaced, self.source_state, cut_files = find_unread_segments(
-            inputs, seen_files, self._find_complete_end, self._offset_to_position
-        )
+        unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
+        new, replaced, file_entries, cut_files = unread
         self._check_compacted_files(request, new)
-        self._warn_of_replaced_result(request, inputs)
+        self.source_state = file_entries | self._warn_of_replaced_results(request, inputs, unread)
         for name in cut_files:
             self.context.warn(
                 f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
@@ -768,16 +768,21 @@ class FileSource(Source[FileOptionsT]):
             raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
 
-    def _warn_of_replaced_result(self, request: CollectRequest, inputs: Sequence[InputFile]) -> None:
-        """A full run publishes all its rows under new names, and the cursor does not apply to new files."""
-        has_collected = request.source_state and request.since is not None and request.since.value is not None
-        if request.needs_order or not has_collected or not isinstance(self._location, PublishedParts):
-            return
-        if not any(input_file.id in request.source_state for input_file in inputs):
-            self.context.warn(
-                f"path {self.options.path!r}: a run has replaced all files, so their rows are collected again, also "
-                "those below the cursor; to avoid duplicates, copy in full or upsert by a key"
-            )
+    def _warn_of_replaced_results(
+        self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments
+    ) -> dict[str, Any]:
+        """Warn if the folder of a sink repeats rows, unless a sink upserts. Returns entries for `source_state`."""
+        if not (unread.new or unread.replaced):
+            return {}
+        folders = SinkFolders(self._location, inputs, request.source_state)
+        has_cursor = request.since is not None or request.range is not None
+        if not request.needs_order:
+            for manifest in folders.find_replaced_results(unread, has_cursor=has_cursor):
+                self.context.warn(
+                    f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
+                    "avoid duplicates, copy in full or upsert by a key"
+                )
+        return folders.make_new_entries()
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)

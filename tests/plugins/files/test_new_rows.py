@@ -11,7 +11,7 @@ import pytest
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
 from collect_node.plugin.ordering import MaxValue
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.text import LinesSource
 from tests.plugins.files.test_tidy_folders import Task
@@ -235,12 +235,56 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     assert not reader.warnings
 
 
-async def test_a_replaced_result_does_not_repeat_rows_silently(tmp_path: Path) -> None:
-    writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/_manifest.json")
+@pytest.mark.parametrize("field", ["", "id"])
+@pytest.mark.parametrize(
+    ("folder", "path"),
+    [
+        ("out", "out/_manifest.json"),
+        ("out", "out/*/*.jsonl"),
+        ("lake/a", "lake/*/_manifest.json"),
+        ("lake/day=1", "lake/**/*.jsonl"),
+    ],
+)
+async def test_a_replaced_result_does_not_repeat_rows_silently(
+    tmp_path: Path, folder: str, path: str, field: str
+) -> None:
+    writer = Task(tmp_path, path=folder, partition=["group"])
+    reader = FileTask(tmp_path, JsonlSource, path=path, min_age=0)
     for number in (1, 2):
         await writer.run(number, [number])
-        assert await reader.run("id") == [str(number)]
+        assert await reader.run(field) == [str(number)]
+    await Task(tmp_path, path="lake/new").run(1, [9])
+    assert await reader.run(field) == ["9"] * path.startswith("lake")
     assert not reader.warnings
     await writer.run(3, [1, 2, 3], replaces=True)
-    assert await reader.run("id") == ["1", "2", "3"]
-    assert "a run has replaced all files" in reader.warnings.pop()
+    assert sorted(await reader.run(field)) == ["1", "2", "3"]
+    assert reader.warnings.pop().startswith(f"{folder}/_manifest.json: files that were collected have been replaced")
+    await writer.run(4, [4])
+    assert await reader.run(field) == ["4"]
+    await writer.run(5, [4], replaces=True)
+    assert await reader.run(field, needs_order=True) == ["4"]
+    assert not reader.warnings
+
+
+@pytest.mark.parametrize("field", ["", "id"])
+async def test_a_file_that_an_erasure_has_rewritten_does_not_repeat_rows_silently(tmp_path: Path, field: str) -> None:
+    writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/*.jsonl", min_age=0)
+    await writer.run(1, [1, 2])
+    await writer.run(2, [3])
+    assert await reader.run(field) == ["1", "2", "3"]
+    await writer.erase(1)
+    assert await reader.run(field) == ([] if field else ["2"])
+    assert len(reader.warnings) == (0 if field else 1)
+
+
+async def test_files_that_follow_consumed_or_empty_ones_are_no_replacement(tmp_path: Path) -> None:
+    writer, reader = Task(tmp_path, CsvSink), FileTask(tmp_path, path="out/*.csv", min_age=0)
+    await writer.run(1, [])
+    assert await reader.run() == []
+    for number in (2, 3, 4):
+        await writer.write_shard(number, "0", [{"id": number}], consumed=True)
+        await writer.publish(number, records=1)
+        assert await reader.run() == [str(number)]
+        for file in writer.path.glob("*.csv"):
+            file.unlink()
+    assert not reader.warnings

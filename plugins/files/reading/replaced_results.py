@@ -1,0 +1,78 @@
+"""Finds the folders of file sinks from which an incremental run would collect the same rows again.
+
+A full run publishes all its rows under new names, and the cursor does not apply to new files. An erasure rewrites a
+file under its name, so only a cursor keeps its other rows from being collected again.
+
+The saved state has an entry for each folder whose files were read, so a new folder is no replacement. Neither is a
+folder from which another program has taken the files, because its manifest still lists them.
+"""
+
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from collect_node.plugin import CollectError, Permanent
+from plugins.files.outputs import MANIFEST_FILE
+from plugins.files.reading.published import list_published_names
+from plugins.files.reading.seen_files import UnreadSegments
+from plugins.files.stores.inputs import FileLocation, InputFile, StoredFile, hash_text
+
+
+class SinkFolders:
+    """The input files that sinks have published, by their manifest. `seen_files`: the state of earlier runs."""
+
+    def __init__(self, location: FileLocation, inputs: Sequence[InputFile], seen_files: Mapping[str, Any]) -> None:
+        self._location = location
+        self._seen_files = seen_files
+        self._find_file = functools.cache(self._find_readable_file)
+        self._parts: dict[StoredFile, list[InputFile]] = {}
+        for input_file in inputs:
+            if _is_part_name(input_file.name) and (manifest := self._find_manifest(input_file.name)):
+                self._parts.setdefault(manifest, []).append(input_file)
+
+    def make_new_entries(self) -> dict[str, Any]:
+        """Return the state for the folders that are read for the first time."""
+        return {key: [] for key in map(_identify_folder, self._parts) if key not in self._seen_files}
+
+    def find_replaced_results(self, unread: UnreadSegments, *, has_cursor: bool) -> Iterator[str]:
+        """Yield the names of the manifests whose files repeat rows that were collected."""
+        rewritten = set() if has_cursor else {segment.input_file.id for segment in unread.replaced}
+        for manifest, parts in self._parts.items():
+            if _identify_folder(manifest) not in self._seen_files:
+                continue
+            if any(part.id in rewritten for part in parts) or not self._lists_seen_file(manifest, parts):
+                yield manifest.name
+
+    def _lists_seen_file(self, manifest: StoredFile, parts: Sequence[InputFile]) -> bool:
+        if any(part.id in self._seen_files for part in parts):
+            return True
+        fixed_folders = parts[0].name.removesuffix(parts[0].label)
+        names: Iterable[str] = ()
+        with contextlib.suppress(CollectError):  # a wildcard is the remedy for a damaged manifest
+            names = list_published_names(self._location, manifest)[0]
+        return any(hash_text(name.removeprefix(fixed_folders)) in self._seen_files for name in names)
+
+    def _find_manifest(self, name: str) -> StoredFile | None:
+        """Look above the partition folders first. The sink's own folder may also have a name like `day=1`."""
+        *folders, _ = name.split("/")
+        top = len(folders)
+        while top and "=" in folders[top - 1]:
+            top -= 1
+        candidates = ("/".join([*folders[:depth], MANIFEST_FILE]) for depth in range(top, len(folders) + 1))
+        return next(filter(None, map(self._find_file, candidates)), None)
+
+    def _find_readable_file(self, name: str) -> StoredFile | None:
+        with contextlib.suppress(Permanent):  # the task may have access only to the files that it names
+            file = self._location.find_file(name)
+            return file if file is not None and file.name.endswith(MANIFEST_FILE) else None
+        return None
+
+
+def _is_part_name(name: str) -> bool:
+    """Match `<run>~<shard>~<from>` and the name of a merged file, but not `<run>~empty`, which has no rows."""
+    return name.rpartition("/")[2].count("~") > 1
+
+
+def _identify_folder(manifest: StoredFile) -> str:
+    return hash_text(f"{manifest.label}/")
