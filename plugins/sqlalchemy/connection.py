@@ -11,11 +11,12 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
 from plugins import row_security
+from plugins.credential_names import is_http_credential
 from plugins.net import get_route, is_command
 from plugins.sqlalchemy.system import SYSTEM
 
@@ -32,6 +33,9 @@ _PARAMETERS = (
 )  # fmt: skip
 """The parameters of a URL that a node allows. None of them names a file or a host, or signs in as the machine."""
 _PLAIN_VALUE = re.compile(r"[\w $.-]*")
+_PARAMETER = re.compile(r"([\w.$-]{1,64})\s*=\s*(?=([^&;]{1,64}))")
+_SIGN_IN_SETTING = re.compile(r"auth(entication)?=[a-z]+|.*=(true|false)", re.IGNORECASE)
+"""Such a parameter is named like a credential, but only chooses how to sign in: `Authentication=ActiveDirectoryMsi`."""
 _TEMPORARY = re.compile(
     r"deadlock|conflict|\block|in use|already opened|network|connection|time(d )?out|shutdown", re.IGNORECASE
 )
@@ -64,12 +68,23 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
         login = self.url.partition("://")[2].rpartition("@")[0]
         if ":" in login or re.search(r"(password|pwd)(=|%3d)", self.url, re.IGNORECASE):
             raise InvalidOption("url", "contains a password", remedy='remove it; set password = { secret = "NAME" }')
+        if name := _find_credential(self.url):
+            remedy = 'remove it; give it as password = { secret = "NAME" }, or in the settings of the driver'
+            raise InvalidOption("url", f"has the credential {name} in clear text", remedy=remedy)
         if self.parts.netloc.rpartition("@")[2] and len(check_hosts("url", self.url)) > 1:
             raise InvalidOption("url", "must name a single host", remedy=f"write it like {_EXAMPLE_URL}")
 
     @property
     def parts(self) -> SplitResult:
         return urlsplit("//" + self.url.partition("://")[2])
+
+
+def _find_credential(url: str) -> str:
+    """Name a parameter that holds a credential, also within a connection string such as `odbc_connect`; "" if none."""
+    for name, value in _PARAMETER.findall(unquote_plus(url)):
+        if is_http_credential(name) and not _SIGN_IN_SETTING.fullmatch(f"{name}={value}"):
+            return str(name)
+    return ""
 
 
 def list_hosts(options: SqlAlchemyOptions) -> list[str]:

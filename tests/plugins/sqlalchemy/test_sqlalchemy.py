@@ -37,9 +37,13 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
 from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
+from collect_node.schema.connections import ConnectionSpec
+from node.spec.connections import build_connection
 from plugins.diff.repair import repair_rows
 from plugins.net import NetworkRules
+from plugins.registry import Registry
 from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
@@ -391,6 +395,22 @@ def test_the_statements_compile_for_other_databases(system: str) -> None:
 async def test_a_wrong_url_is_explained(url: str, text: str, tmp_path: Path) -> None:
     options = SqlAlchemySource.Options(url=url, table="t")
     assert text in str(await check_failure(SqlAlchemySource, options, roots=FolderRoots(tmp_path)))
+
+
+@pytest.mark.parametrize("query", ["token=", "a=1&X-Api-Key=", "auth=u:", "odbc_connect=UID%3Du%3BAccessToken%3D"])
+def test_a_credential_in_the_url_is_refused_in_a_connection_and_a_task(query: str) -> None:
+    url = f"mssql+pyodbc://u@h/x?{query}hunter2"
+    with pytest.raises(InvalidOption, match="has the credential") as refused:
+        build_connection("erp", "default", ConnectionSpec(url=url), Registry.from_entry_points(), granted=True)
+    assert "hunter2" not in str(refused.value)
+    for plugin in (SqlAlchemySource, SqlAlchemySink):
+        with pytest.raises(InvalidOption, match="has the credential"):
+            plugin.Options(url=url, table="t")
+
+
+@pytest.mark.parametrize("query", ["Authentication=ActiveDirectoryMsi", "request_mfa_token=true", "private_key_file=k"])
+def test_a_parameter_that_only_chooses_how_to_sign_in_is_no_credential(query: str) -> None:
+    SqlAlchemySource.Options(url=f"mssql+pyodbc://u@h/x?{query}&role=token", table="t")
 
 
 @pytest.mark.parametrize(("isolated", "code"), [(True, "permission"), (False, "network")])
