@@ -1,14 +1,15 @@
-"""Finds JSON objects that repeat a key. A column that stores JSON in a binary form keeps only one of their values."""
+"""Finds JSON objects that repeat a key. A parser keeps only one of their values, as a column of binary JSON does."""
 
 import contextlib
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
-"""The reason with which a sink counts such a value as changed."""
+"""The reason with which a source or sink counts such a value as changed."""
+_SPACES = (b" ", b"\t", b"\r", b"\n")
 
 
 class _DuplicateKey(Exception):
@@ -48,15 +49,30 @@ def has_duplicate_keys(text: str) -> bool:
     return False
 
 
-def count_duplicate_keys(values: Iterable[object]) -> int:
-    """Count the JSON texts that repeat a key, among the values of a column and the items of its arrays.
+def has_escaped_colon(text: bytes) -> bool:
+    """Check whether decoding may add a colon, which would make up for that of a dropped member."""
+    return b"\\" in text and (b"\\u003a" in text or b"\\u003A" in text)
 
-    Usually one fast round trip of all texts proves that there is none, because a dropped member takes a colon with it.
+
+def has_all_members(values: Sequence[object], text: bytes) -> bool:
+    """Prove quickly that the values have all members of the JSON from which they were decoded. False: it is not proven.
+
+    A dropped member takes a colon with it. Flat objects need not be encoded: it is enough to count the ends of keys.
     """
-    texts = [*_iter_texts(values)]
-    joined = f"[{','.join(texts)}]"
+    keys = sum(len(value) for value in values if type(value) is dict)
+    if text.count(b'":') == keys and not any(space in text and space + b":" in text for space in _SPACES):
+        return True
     with contextlib.suppress(ValueError, RecursionError):
-        if "\\u003" not in joined and msgspec.json.encode(msgspec.json.decode(joined)).count(b":") == joined.count(":"):
+        return not has_escaped_colon(text) and msgspec.json.encode(values).count(b":") == text.count(b":")
+    return False
+
+
+def count_duplicate_keys(values: Iterable[object]) -> int:
+    """Count the JSON texts that repeat a key, among the values of a column and the items of its arrays."""
+    texts = [*_iter_texts(values)]
+    with contextlib.suppress(ValueError, RecursionError):
+        joined = f"[{','.join(texts)}]".encode()
+        if has_all_members(msgspec.json.decode(joined), joined):
             return 0
     return sum(map(has_duplicate_keys, texts))
 

@@ -66,7 +66,7 @@ class SourceDescription(msgspec.Struct, kw_only=True):
 class SiteTaskState(msgspec.Struct, kw_only=True):
     """See `ComparedTask`. `cursor_filters`: the values of `is_wide` that leave out rows.
 
-    `rejected`: the rows that the last reading has rejected.
+    `rejected`: the rows that the last reading has rejected. `has_duplicate_keys`: see `StreamRows`.
     """
 
     state: _Text = ""
@@ -76,6 +76,7 @@ class SiteTaskState(msgspec.Struct, kw_only=True):
     dead_letters: _Count = 0
     cursor_filters: list[bool] = []
     rejected: _Count = 0
+    has_duplicate_keys: bool = False
 
 
 class SourceReply(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -226,6 +226,11 @@ class DiffJob:
                 f"a JSON object in {columns} repeats a key, and the sink shows only its last value; correct the rows "
                 "in the source, or give the sink a column that keeps the text"
             )
+        elif rows.has_duplicate_keys:
+            result.error = (
+                "a JSON object in the source repeats a key, and only its last value is copied and compared; correct "
+                "the file, or read it with the plugin lines"
+            )
         uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
         result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]
         if first.missing_columns and await checker.lacks_columns():

@@ -31,6 +31,7 @@ from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
 from plugins.definitions import LOST_BOUNDS, explain_other_fields, may_be_composite
+from plugins.duplicate_keys import DUPLICATE_KEY
 
 
 class StreamRows:
@@ -43,6 +44,7 @@ class StreamRows:
         filters_by_time: A filter depends on the start of the run.
         seeks: The source can read the rows with some values of `key`, without reading the others.
         rejected: The number of rows that the last reading could not convert or transform, and the first reason.
+        has_duplicate_keys: The source has parsed a JSON object that repeats a key, and kept only its last value.
 
     """
 
@@ -63,6 +65,7 @@ class StreamRows:
         self.filters_by_time = False
         self.seeks = False
         self.rejected = (0, "")
+        self.has_duplicate_keys = False
         self.step = ""
         self._source_step = f"source {plugins.source}"
         self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
@@ -239,6 +242,7 @@ class StreamRows:
                 letters.uncommitted = []
                 yield transformed
         self.rejected = letters.count, reason
+        self.has_duplicate_keys = any(notice.endswith(DUPLICATE_KEY) for notice in self.plugins.notices.changed)
 
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:

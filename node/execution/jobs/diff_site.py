@@ -171,6 +171,7 @@ class SiteRows(StreamRows):
                 break
             request = calls.ReadMore()
         self.rejected = (reply.task.rejected, _REJECTION)
+        self.has_duplicate_keys = reply.task.has_duplicate_keys
 
     async def read_sink(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         """A sink may yield the rows of other sites too."""

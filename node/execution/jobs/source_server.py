@@ -164,4 +164,5 @@ class SourceServer:
             state.dead_letters = sum(task.dead_letters.get(name, 0) for name in names)
             state.cursor_filters = [is_wide for is_wide in (False, True) if rows.has_cursor_filter(is_wide=is_wide)]
             state.rejected = rows.rejected[0]
+            state.has_duplicate_keys = rows.has_duplicate_keys
         return state

@@ -18,6 +18,7 @@ from collect_node.plugin import Permanent, Rejected
 from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
+from plugins.duplicate_keys import has_all_members, has_duplicate_keys
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment
@@ -32,6 +33,7 @@ from plugins.files.stores.charset import UTF8
 
 _NOT_SPACE = re.compile(r"[^ \t\r\n]")
 _COMMA = re.compile(r"[ \t\r\n]*,[ \t\r\n]*")
+_NOT_SEPARATOR = re.compile(r"[^ \t\r\n,]")
 _decode = json.JSONDecoder().raw_decode
 _decode_exactly = json.JSONDecoder(parse_float=parse_exact_number).raw_decode
 _decode_as_text = json.JSONDecoder(parse_float=str, parse_int=str).raw_decode
@@ -51,7 +53,10 @@ class JsonOptions(TypedJsonOptions, kw_only=True):
 
 
 class JsonScanner:
-    """Scans the JSON text of a file, of which only a window is in memory."""
+    """Scans the JSON text of a file, of which only a window is in memory.
+
+    `duplicate_keys`: counts the records in which an object repeats a key. The reader resets it.
+    """
 
     def __init__(self, stream: IO[bytes], name: str, encoding: str, first: bytes) -> None:
         self._stream = stream
@@ -64,6 +69,7 @@ class JsonScanner:
         self._ended = False
         self._decode = _decode
         self._flat = True
+        self.duplicate_keys = 0
 
     def peek_char(self) -> str:
         """Return the next character that is not whitespace; "" at the end."""
@@ -96,6 +102,24 @@ class JsonScanner:
                     self._index = end
                     return value
 
+    def read_record(self) -> Any:
+        self.peek_char()
+        start = self.offset
+        value = self.read_value()
+        if isinstance(value, dict):
+            self._count_duplicate_keys([value], start)
+        return value
+
+    def _count_duplicate_keys(self, values: list[Any], start: int) -> None:
+        """Check the values that were just read. `start`: the offset before them."""
+        text = self._text[start - self._window_start : self._index]
+        if has_all_members(values, text.encode("utf-8", "replace")):
+            return
+        end = 0
+        while match := _NOT_SEPARATOR.search(text, end):
+            end = _decode_as_text(text, match.start())[1]
+            self.duplicate_keys += has_duplicate_keys(text[match.start() : end])
+
     def _decode_value(self) -> tuple[Any, int]:
         """Decode the next value and its end. A value with a number that is out of range is `Rejected`."""
         try:
@@ -108,7 +132,10 @@ class JsonScanner:
 
     def read_elements(self, limit: int) -> list[Any]:
         """Read the next elements of an array that are already in memory, but never its last element."""
-        return self._decode_elements_in_bulk() or self._decode_elements_singly(limit)
+        start = self.offset
+        values = self._decode_elements_in_bulk() or self._decode_elements_singly(limit)
+        self._count_duplicate_keys(values, start)
+        return values
 
     def _decode_elements_in_bulk(self) -> list[Any]:
         """Decode all objects up to the last `},` at once. That fails if the comma is inside an object."""
@@ -179,12 +206,12 @@ def read_records_at_path(document: JsonScanner, path: Sequence[str], file_name: 
             if path:
                 yield from read_records_at_path(document, path, file_name)
             else:
-                yield [document.read_value()]
+                yield [document.read_record()]
             if document.peek_char() != "]":
                 document.expect_char(",")
         document.expect_char("]")
     elif not path:
-        yield [document.read_value()]
+        yield [document.read_record()]
     elif char == "{":
         yield from _read_member_records(document, path, file_name)
     else:
@@ -233,6 +260,8 @@ class JsonReader(TypedJsonReader):
         values = self._take_elements(count)
         chunk.size += self._document.offset - before
         chunk.scanned += len(values)
+        chunk.duplicate_keys += self._document.duplicate_keys
+        self._document.duplicate_keys = 0
         self.position += len(values)
         records = [value for value in values if isinstance(value, dict)]
         if len(records) < len(values) and self._reports_rejects:

@@ -16,6 +16,7 @@ from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from plugins.capabilities import AcceptsStructs
+from plugins.duplicate_keys import has_all_members, has_duplicate_keys
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.blocks import BlockReader, count_lines
@@ -40,6 +41,14 @@ def _has_object_per_line(text: bytes, lines: int) -> bool:
     """Check that no record spans lines and no line is blank. `decode_lines` accepts both, and two records on a line."""
     inner = text.count(b"}\r\n{" if text.endswith(b"\r\n") else b"}\n{")
     return inner == lines - 1
+
+
+def _has_lost_member(line: bytes) -> bool:
+    """Check whether a line is a record in which an object repeats a key."""
+    with contextlib.suppress(*DECODE_ERRORS):
+        text = line.removeprefix(BOM)
+        return not has_all_members([_decoder_exactly.decode(text)], text) and has_duplicate_keys(text.decode())
+    return False
 
 
 class JsonlReader(LineReader, TypedJsonReader, BlockReader):
@@ -76,6 +85,12 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
         return ReadResult() if table is None or len(table) != lines else self._build_block_result(table, len(block))
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
+        records = self._decode_lines(text, lines, chunk)
+        if not has_all_members(records, text):
+            chunk.duplicate_keys += sum(map(_has_lost_member, split_lines(text, self.line_end)))
+        return records
+
+    def _decode_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         decoder = _decoder_exactly if has_long_numbers(text) else _decoder
         with contextlib.suppress(*DECODE_ERRORS):
             if _has_object_per_line(text, lines) and len(records := decoder.decode_lines(text)) == lines:

@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, types
 from collect_node.plugin.arrow import to_arrow_type
 from collect_node.plugin.exact_json import from_json, has_long_numbers
+from plugins.duplicate_keys import has_escaped_colon
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column
 
@@ -30,7 +31,7 @@ def parse_records(
 ) -> pa.Table | None:
     """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type.
 
-    `block`: JSON Lines, or the text of each record.
+    `block`: JSON Lines, or the text of each record. JSON Lines that may repeat a key give None too.
     """
     with contextlib.suppress(ValueError, OverflowError, RecursionError, pa.ArrowException):
         decoder = _build_decoder(fields)
@@ -43,8 +44,26 @@ def parse_records(
             for index, field in enumerate(fields)
         ]
         if all(column is not None for column in columns):
-            return pa.table(columns, [field.name for field in fields])
+            table = pa.table(columns, [field.name for field in fields])
+            return table if not isinstance(block, bytes) or _has_all_members(table, values, block) else None
     return None
+
+
+def _has_all_members(table: pa.Table, values: list[Any], block: bytes) -> bool:
+    """Count colons as `has_all_members` does, but without encoding the rows. `values`: those of all rows, in order."""
+    kept = len(table) * sum(1 + name.count(":") for name in table.column_names)
+    for index, column in enumerate(table.columns):
+        if column.type in (pa.string(), to_arrow_type(types.JSON)):
+            kept += _count_colons(column.chunk(0).buffers()[2] or b"")
+        elif pa.types.is_temporal(column.type):
+            kept += _count_colons(b"".join(values[index :: table.num_columns]))
+    return _count_colons(block) == kept and not has_escaped_colon(block)
+
+
+def _count_colons(text: bytes | pa.Buffer) -> int:
+    """`bytes.count` and `count_substring` take several times as long."""
+    codes = pa.Array.from_buffers(pa.uint8(), len(text), [None, pa.py_buffer(text)])
+    return int(pc.equal(codes, pa.scalar(ord(":"), pa.uint8())).true_count)
 
 
 @functools.lru_cache(maxsize=16)

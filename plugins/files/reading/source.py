@@ -53,6 +53,7 @@ from collect_node.plugin.evolution import MAX_FIELDS
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
+from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
 from plugins.files.reading.replaced_results import SinkFolders
@@ -226,6 +227,7 @@ FileOptionsT = TypeVar("FileOptionsT", bound=FileOptions)
 class ReadResult(msgspec.Struct):
     """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: the input that is
     not a record, counted by reason. `table`: the records as columns; `records` is then empty.
+    `duplicate_keys`: the records in which a JSON object repeats a key.
     """
 
     records: list[Record] = []
@@ -235,6 +237,7 @@ class ReadResult(msgspec.Struct):
     scanned: int = 0
     size: int = 0
     table: "pa.Table | None" = None
+    duplicate_keys: int = 0
 
     def count_ignored_records(self, reason: str, count: int = 1) -> None:
         self.ignored[reason] = self.ignored.get(reason, 0) + count
@@ -549,6 +552,8 @@ class FileSource(Source[FileOptionsT]):
                 reader.schema = self._add_file_field(reader.schema)
                 first = position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
+                    if chunk.duplicate_keys:
+                        self.context.count_changed_values("any field", DUPLICATE_KEY, chunk.duplicate_keys)
                     end = [number, reader.position] if is_bundle else reader.position
                     yield self._build_batch(chunk, position, end, segment.input_file.label, reader)
                     position = end

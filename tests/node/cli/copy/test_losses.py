@@ -45,6 +45,14 @@ def test_an_empty_file_does_not_replace_a_single_file() -> None:
     assert Path("copy.csv").read_text() == "id\n1\n"
 
 
+def test_a_file_that_repeats_a_json_key_is_not_equal_to_its_copy() -> None:
+    Path("t.jsonl").write_text('{"id": 1, "name": "a", "name": "b"}\n')
+    assert "repeats a key" in str(read_result("t.jsonl", "copy.db"))
+    assert run_sql("copy.db", ROWS) == [(1, "b")]
+    done = subprocess.run([COMMAND[0], "diff", "t.jsonl", "copy.db"], capture_output=True, text=True, check=False)
+    assert (done.returncode, "repeats a key" in done.stdout) == (3, True)
+
+
 def test_an_edit_is_noticed_also_after_a_failed_copy() -> None:
     Path("t.csv").write_text("id,name\n1,a\n")
     read_result("t.csv", "copy.db")
