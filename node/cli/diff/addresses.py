@@ -63,7 +63,8 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     else:
         result = run_standard_loop(_compare_copy(job, comparison, rate))
     for stream in result.streams:
-        stream.error = stream.error and translate_message(stream.error)
+        if stream.error:
+            stream.error = translate_message(stream.error).replace("command with --full-", "copy with --full-")
         stream.notes = [*map(translate_message, stream.notes)]
     return result
 

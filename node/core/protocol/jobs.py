@@ -95,7 +95,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `letters`: the records of a dead-letter replay, which take the place of the source. Their positions are 1..n; None
     stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
-    `letter_types`: for each of the `letters`, its `DeadLetter.types`.
+    `letter_types`: for each of the `letters`, its `DeadLetter.types`. `letter_runs`: the run that has rejected it.
     `known`: the fields that published runs have found, for the transforms.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
@@ -118,6 +118,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
+    `run_names`: only for a solo job: the names that were bound since, by earlier attempts and retries of its run.
     `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
     `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
@@ -175,6 +176,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_first_run: bool = False
     related: "tuple[Job, ...]" = ()
     earlier_tables: Any = None
+    run_names: BoundNames | None = None
+    letter_runs: tuple[str, ...] = ()
 
     @property
     def sink_run(self) -> str:

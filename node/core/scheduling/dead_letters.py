@@ -167,6 +167,12 @@ def list_letter_types(request: RunRequest, facts: TaskFacts) -> tuple[str, ...]:
     return tuple(stored.get(item.get("id", ""), "") for item in request.letters)
 
 
+def list_letter_runs(request: RunRequest, facts: TaskFacts) -> tuple[str, ...]:
+    """Return the run that has rejected each dead letter of a replay."""
+    runs = {letter.id: run for run, letter in merge.list_dead_letters(facts)}
+    return tuple(runs.get(item.get("id", ""), "") for item in request.letters)
+
+
 def _parse_step_number(position: object) -> int:
     match position:
         case [_, int(step), _]:

@@ -14,6 +14,7 @@ from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (
     count_passed_transforms,
+    list_letter_runs,
     list_letter_types,
     list_replay_records,
     list_replayed_streams,
@@ -392,6 +393,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
     totals = run.shards.sum_totals() if publishes else _NO_TOTALS
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
     refreshes = spec.mode == "incremental" and is_refresh_pending(task, run.generation)
+    names = _find_bound_names(task, run)
     return Job(
         key=run.make_job_key(str(task.id), shard),
         tenant=task.tenant,
@@ -412,6 +414,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         letters=list_replay_records(run.request, task.facts) if run.request.kind == "letters" else (),
         passed=count_passed_transforms(run.request, task.facts) if run.request.kind == "letters" else (),
         letter_types=list_letter_types(run.request, task.facts) if run.request.kind == "letters" else (),
+        letter_runs=list_letter_runs(run.request, task.facts) if run.request.kind == "letters" else (),
         shards=finished,
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
         past=summarize_earlier_runs(task, run, mesh_id) if run.solo or shard is run.step else None,
@@ -425,7 +428,8 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         is_first_run=_is_first_run(task, run),
         origin=run.origin,
         known=run.known_fields,
-        names=_find_bound_names(task, run),
+        names=names,
+        run_names=_find_run_names(task, names) if run.solo and (spec.transform or spec.streams) else None,
         pause=task.needs_quorum,
         max_cursor=shard.max_cursor,
         min_records=run.min_records if run.solo or plans else 0,
@@ -470,6 +474,10 @@ def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
         names = run.bound_names or collect_bound_names(task, without=run.origin or run.name)
         run.bound_names = None if run.phase == "plan" else names  # the plan adds to them
     return structs.replace(names, held_back={}) or None
+
+
+def _find_run_names(task: LiveTask, earlier: BoundNames | None) -> BoundNames | None:
+    return BoundNames(bound=collect_bound_names(task).bound).subtract(earlier) or None
 
 
 def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | None:

@@ -225,7 +225,9 @@ class NameBinder:
         return name in self._earlier.bound.get(stream, ()) or name in self.found.bound.get(stream, ())
 
     def list_bound_names(self, stream: str) -> list[str]:
-        return [*self._earlier.bound.get(stream, ()), *self.found.bound.get(stream, ())]
+        """Unlike `is_bound`, it also knows what the earlier attempts of a solo job have bound."""
+        parts = (self._earlier, self._job.run_names or BoundNames(), self.found)
+        return [name for part in parts for name in part.bound.get(stream, ())]
 
     def list_bound_streams(self) -> list[str]:
         return [*self._earlier.bound, *self.found.bound]

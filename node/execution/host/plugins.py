@@ -49,7 +49,7 @@ from collect_node.plugin.context import (
     WriteReport,
 )
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.tables import rename_site_in_key
+from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -692,6 +692,17 @@ class JobPlugins:
         is_full = self.job.mode == "full" and self.job.replaces and not self.captures_changes
         return is_full and table.get("mode") == "upsert" and deletes_rows(table)
 
+    def keeps_deleted_rows(self, index: int) -> bool:
+        """Check whether the sink holds rows that the source may no longer have, which starting over would lose."""
+        table = self.spec.sink[index]
+        reads_all = self.spec.mode == "full"
+        if table.get("mode") == "upsert" or (self.captures_changes and table.get("mode") != "append"):
+            if self.writes_to_buffer:  # a site does not know the options of the real sink
+                return True
+            on_delete = choose_on_delete(table.get("on_delete"), changes=self.captures_changes)
+            return not (on_delete == "delete" and (reads_all or self.captures_changes))
+        return table.get("mode") == "append" or not reads_all
+
     def _should_replace(self, index: int) -> bool:
         """A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh."""
         if self.captures_changes and holds_mirror(self.spec, self.registry):  # it replaces each table by itself
@@ -823,6 +834,10 @@ class JobPlugins:
         if user := _URL_USER.match(str(table.get("url"))):  # it is shown anyway; masking it would reveal the password
             self.secret_values.discard(unquote(user[1]))
         return options, secrets
+
+    def read_first_secret(self, name: str) -> str:
+        """Return the value that a secret had when this job first read it."""
+        return self._first_secrets.get(name) or self._read_secret({}, name)
 
     def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
         """Return the value of a secret, and add it to `used` with its hosts."""

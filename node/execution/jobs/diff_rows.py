@@ -27,6 +27,8 @@ from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.jobs.diff_subject import Subject
 from node.execution.pipeline.change_transforms import create_transforms
+from node.execution.pipeline.mask_keys import adopt_bindings
+from node.execution.pipeline.sink_check import decode_identity, read_hashed_history
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
@@ -70,6 +72,7 @@ class StreamRows:
         self._source_step = f"source {plugins.source}"
         self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
+        self._published_run = ""
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
@@ -91,7 +94,15 @@ class StreamRows:
         )  # fmt: skip
         repeats_rows = self.mode == "append" and plugins.job.mode == "full"
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
+        await self._find_mask_keys()
         self.step = ""
+
+    async def _find_mask_keys(self) -> None:
+        """Learn from the sink which keys its hashes have. A command has no state, so it needs the bindings too."""
+        history = await read_hashed_history(self.plugins, self._index)
+        self._published_run = history.run
+        if self._subject.task.is_command and (identity := decode_identity(history.identity)):
+            adopt_bindings(self.plugins, identity.mask_keys, history, is_kept=False)
 
     async def open_source(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to the source only, and set the attributes that describe its rows."""
@@ -247,7 +258,10 @@ class StreamRows:
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:
             return batch
-        return await self._transforms.transform_batch(batch, letters)
+        transformed = await self._transforms.transform_batch(batch, letters)
+        if batch.records:
+            self._transforms.bind_mask_keys(batch, self._published_run)
+        return transformed
 
     async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:
         context = self.plugins.build_collect_context(type(self.source), None)

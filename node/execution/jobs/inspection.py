@@ -23,7 +23,6 @@ from node.execution.pipeline.sink_check import (
     get_fingerprint,
     has_added_rows,
     is_copy_edited,
-    keeps_deleted_rows,
 )
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import require_capability
@@ -33,7 +32,7 @@ from state.facts import StreamPlan
 class InspectedSink(msgspec.Struct, kw_only=True):
     """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
-    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `keeps_deleted_rows`.
+    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobPlugins.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     """
 
@@ -253,7 +252,7 @@ def _describe_sink(plugins: JobPlugins, index: int, content: SinkContent, *, is_
         identity=decode_identity(content.history.identity),
         can_replace="replace" in traits.modes,
         can_upsert="upsert" in traits.modes,
-        keeps_rows=keeps_deleted_rows(plugins, index),
+        keeps_rows=plugins.keeps_deleted_rows(index),
         is_edited=is_edited,
         is_log=traits.is_log,
     )

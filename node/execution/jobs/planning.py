@@ -39,6 +39,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
+from node.execution.pipeline.mask_keys import bind_run_keys
 from node.execution.pipeline.rewinds import check_gaps, check_rewind
 from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
@@ -246,6 +247,8 @@ class RunPlanner:
         plan = await self._ask_source(source, plugins)
         if not source.declares_fields:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
+        self.step = "transform fields"
+        bind_run_keys(plugins)
         if is_small_first_run(plugins, source):
             single = plugins.derive_plugins(replace(plugins.job, hints={**plugins.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)

@@ -23,6 +23,7 @@ from node.core.protocol.jobs import FixedPlan
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import list_first_records
+from node.execution.pipeline.mask_keys import bind_run_keys
 from node.execution.pipeline.sink_check import accepts_history, encode_published_identity
 from node.execution.pipeline.transforms import ShardTransforms
 from plugins.capabilities import (
@@ -77,7 +78,7 @@ def _is_plain_stream(stream: JobPlugins) -> bool:
 async def _transform_stream(plugins: JobPlugins, batch: Batch) -> Batch | None:
     """Bind the task's names, and apply its transforms. None: a shard must do that, because it has more to report.
 
-    Raises Permanent for a name without a match, and for the first rejected record.
+    Raises Permanent for a name without a match, for a mask key that has changed, and for the first rejected record.
     """
     transforms = ShardTransforms(plugins)
     if not transforms.needed:
@@ -86,6 +87,8 @@ async def _transform_stream(plugins: JobPlugins, batch: Batch) -> Batch | None:
         return None
     await transforms.open()
     result = await transforms.transform_batch(batch, DeadLetters("", secrets=plugins.secret_values, keep=False))
+    bind_run_keys(plugins)
+    transforms.bind_mask_keys(batch)
     await plugins.raise_held_alerts()
     return None if result.dropped or any(transforms.new_fields.values()) else result
 

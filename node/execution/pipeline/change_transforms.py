@@ -121,8 +121,8 @@ class ChangeTransforms(ShardTransforms):
             self.step = table.step or "transform"
             raise
 
-    def bind_mask_keys(self, stream: str) -> None:
-        self._tables[stream].bind_mask_keys(stream)
+    def bind_mask_keys(self, batch: Batch, published: str | None = None) -> None:
+        self._tables[batch.stream].bind_mask_keys(batch, published)
 
 
 class _Change(NamedTuple):

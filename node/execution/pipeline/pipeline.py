@@ -50,13 +50,14 @@ from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
+from node.execution.pipeline.mask_keys import bind_run_keys
 from node.execution.pipeline.mirror_alterations import MirrorAlterations
 from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.reserved_names import free_site_field
 from node.execution.pipeline.rewinds import check_rewind
 from node.execution.pipeline.shared_names import bind_shared_names
-from node.execution.pipeline.sink_check import explain_lost_commits
+from node.execution.pipeline.sink_check import explain_lost_commits, read_hashed_history
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
 from plugins.changes.stops import StopsTables, TableStops
@@ -99,6 +100,8 @@ class Pipeline:
         self._filtered_rows: list[FilteredRows] = []
         self._mirror_counts: MirrorCounts | None = None
         self._stops: TableStops | None = None
+        self._published_run: str | None = None
+        """Only for a replay; see `bind_mask_keys`."""
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
@@ -122,6 +125,8 @@ class Pipeline:
 
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
+        if self._plugins.job.letters:
+            self._published_run = (await read_hashed_history(self._plugins, 0)).run
         stuck: list[Position] | None = None
         while True:
             try:
@@ -207,6 +212,8 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
+        if self._plugins.job.key.kind == "solo" and not self._sinks.has_position:  # other runs have a plan
+            bind_run_keys(self._plugins)
         self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
         for filtered in self._filtered_rows:
             await filtered.open()
@@ -430,7 +437,7 @@ class Pipeline:
         rejected_before = letters.count
         transformed = await self._transforms.transform_batch(batch, letters)
         if batch.records:
-            self._transforms.bind_mask_keys(batch.stream)
+            self._transforms.bind_mask_keys(batch, self._published_run)
         rejected = letters.count - rejected_before
         for filtered in self._filtered_rows:
             unique_keys = self._source.unique_keys if self._source else ()

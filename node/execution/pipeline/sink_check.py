@@ -25,12 +25,13 @@ from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHist
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
-from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mask_keys import KeyBinding, adopt_bindings, has_mask_keys, list_bindings
 from node.spec.streams import has_several_streams
+from plugins.capabilities import require_capability
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -46,7 +47,8 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
-    `keeps_rows`: see `keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `keeps_rows`: see `JobPlugins.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     """
 
@@ -57,6 +59,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     after: str = ""
     keeps_rows: bool = False
     transforms: str = ""
+    mask_keys: tuple[KeyBinding, ...] = ()
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
     state_format: int = 0
@@ -228,6 +231,10 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     facts = await _read_sink_facts(plugins, index, sink, task, past)
     if conflict := find_sink_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
+    if facts.identity and facts.history.generation == job.generation and plugins.keeps_deleted_rows(index):
+        is_own = facts.identity.created_ms in past.created_ms  # then its runs may have written no rows
+        stored = [binding for binding in facts.identity.mask_keys if binding.generation is not None or not is_own]
+        adopt_bindings(plugins, stored, facts.history, is_kept=True)
     identity = build_identity(plugins, index, past)
     if facts.identity and plugins.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = facts.identity
@@ -307,16 +314,17 @@ def describe_missing_rows(plugins: JobPlugins, missing: str, options: str) -> st
     return f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
 
 
-def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
-    """Check whether the sink holds rows that the source may no longer have, so that starting over would lose them."""
-    table = plugins.spec.sink[index]
-    reads_all = plugins.spec.mode == "full"
-    if table.get("mode") == "upsert" or (plugins.captures_changes and table.get("mode") != "append"):
-        if plugins.writes_to_buffer:  # a site does not know the options of the real sink
-            return True
-        on_delete = choose_on_delete(table.get("on_delete"), changes=plugins.captures_changes)
-        return not (on_delete == "delete" and (reads_all or plugins.captures_changes))
-    return table.get("mode") == "append" or not reads_all
+async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
+    """Read the history of a sink if its published run decides which mask keys it has. Otherwise it is empty."""
+    if not has_mask_keys(plugins) or plugins.follows_log or plugins.writes_to_buffer or plugins.job.site:
+        return SinkHistory()
+    if not plugins.get_sink_traits(index).has(Verifiable):
+        return SinkHistory()
+    sink = await plugins.create_sink(index)
+    try:
+        return await require_capability(sink, Verifiable).read_history(plugins.job.key.task)
+    finally:
+        await sink.shutdown()
 
 
 def hash_transforms(spec: TaskSpec) -> str:
@@ -334,7 +342,7 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
     A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
     """
     job = plugins.job
-    if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or keeps_deleted_rows(plugins, index):
+    if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or plugins.keeps_deleted_rows(index):
         return
     if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(plugins, sink, "")):
         await sink.write_identity(job.key.task, encode_published_identity(plugins, index, fingerprint))
@@ -393,8 +401,9 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         created_ms=past.created_ms[0],
         request=past.request,
         generation=job.generation,
-        keeps_rows=keeps_deleted_rows(plugins, index),
+        keeps_rows=plugins.keeps_deleted_rows(index),
         transforms=hash_transforms(plugins.spec),
+        mask_keys=tuple(list_bindings(plugins, plugins.stream_name)) if has_mask_keys(plugins) else (),
         state_format=STATE_FORMAT,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)

@@ -59,9 +59,9 @@ class ShardTransforms:
         """Return what `apply` does. A subclass may first create the transforms that the batch needs."""
         return await self.run_steps(lambda: self._transform_records(batch, letters))
 
-    def bind_mask_keys(self, stream: str) -> None:
-        """Call it before the transformed records of a stream are written; see `mask_keys`."""
-        bind_mask_keys(self._plugins, self._transforms, self._plugins.stream_name or stream)
+    def bind_mask_keys(self, batch: Batch, published: str | None = None) -> None:
+        """Call it before the transformed records of this batch are written or compared; see `mask_keys`."""
+        bind_mask_keys(self._plugins, self._transforms, batch, published)
 
     def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         return self.apply(batch, letters)
