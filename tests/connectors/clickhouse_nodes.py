@@ -140,7 +140,7 @@ async def test_the_flights_arrive_once_although_nodes_die_and_freeze(db: Databas
             "copy", pa.ipc.open_stream(db.execute(f"SELECT {columns} FROM t FORMAT ArrowStream")).read_all()
         )
         others = oracle.sql(f"SELECT {columns} FROM read_csv('{file}', nullstr = 'NA') EXCEPT ALL FROM copy").fetchall()
-        assert (others, oracle.sql("SELECT count(*) FROM copy").fetchall()) == ([], [(flights.ROWS,)])
+        assert (others, oracle.sql("SELECT count(*) FROM copy").fetchall()) == ([], [(flights.ALL_ROWS,)])
     assert db.list_tables() == ["_collect_state", "t"]
 
 

@@ -78,7 +78,7 @@ async def test_each_flight_is_stored_once_with_one_node_killed_and_one_frozen(tm
     destination = DESTINATIONS[name]
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit_task(mesh.nodes[0], {**flights.make_spec(rate=15_000), "sink": destination.sink})).id
+        task = (await submit_task(mesh.nodes[0], {**flights.make_spec(flights.ROWS / 22), "sink": destination.sink})).id
         await wait_for_records(mesh.nodes[0], task, flights.ROWS // 5)
         executors = await list_executors(mesh.nodes[0], task)
         frozen, killed, survivor = sorted(mesh.nodes, key=lambda node: node.id not in executors)
@@ -107,7 +107,7 @@ def find_lock_holder(file: Path) -> int | None:
 async def test_the_writers_of_duckdb_wait_for_a_frozen_one(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        spec = {**flights.make_spec(rate=15_000), "sink": DESTINATIONS["duckdb"].sink | {"key": KEY}}
+        spec = {**flights.make_spec(flights.ROWS / 22), "sink": DESTINATIONS["duckdb"].sink | {"key": KEY}}
         task, file = (await submit_task(mesh.nodes[0], spec)).id, mesh.root / "out.duckdb"
         await wait_for_records(mesh.nodes[0], task, 1)
         while True:

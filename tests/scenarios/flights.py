@@ -1,10 +1,12 @@
-"""The flights of 2013 as source and as published rows, to be compared as multisets."""
+"""The flights of 2013 as source and as published rows, to be compared as multisets.
+
+The suite takes every fifth flight, and `make chaos` takes all. Give a rate as `ROWS / seconds`, so that it fits both.
+"""
 
 import csv
 import functools
 import hashlib
 import io
-import shutil
 import zipfile
 from collections import Counter
 from pathlib import Path
@@ -18,9 +20,12 @@ from pyarrow import csv as arrow_csv
 
 from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.plugins.databases import ScratchDatabase
+from tests.repetitions import IS_CAMPAIGN
 
 SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"
-ROWS = 336_776
+ALL_ROWS = 336_776
+STRIDE = 1 if IS_CAMPAIGN else 5
+ROWS = len(range(0, ALL_ROWS, STRIDE))
 KEY = [(name, "ascending") for name in ("time_hour", "carrier", "flight")]
 """What tells one flight from another."""
 
@@ -28,8 +33,8 @@ _canonical = msgspec.msgpack.Encoder(order="sorted").encode
 needs_flights = pytest.mark.skipif(not SOURCE.exists(), reason=f"{SOURCE} is missing")
 
 
-def make_spec(rate: float | None = 40_000, sink: str = "out", source: str = "flights.csv.zip") -> dict[str, Any]:
-    """Every flight, month by month. The local months of the data end a few hours after those of UTC."""
+def make_spec(rate: float | None = ROWS / 8, sink: str = "out", source: str = "flights.csv.zip") -> dict[str, Any]:
+    """The flights, month by month. The local months of the data end a few hours after those of UTC."""
     return {
         "source": {"plugin": "csv", "path": source},
         "sink": {"plugin": "jsonl", "path": sink},
@@ -39,9 +44,19 @@ def make_spec(rate: float | None = 40_000, sink: str = "out", source: str = "fli
     }
 
 
-def copy_source(root: Path) -> None:
+@functools.cache
+def read_csv(stride: int = STRIDE) -> bytes:
+    """Return the header and every n-th flight."""
+    with zipfile.ZipFile(SOURCE) as archive:
+        header, *lines = archive.read("flights.csv").splitlines(keepends=True)
+    return b"".join([header, *lines[::stride]])
+
+
+def copy_source(root: Path) -> Path:
     root.mkdir(parents=True, exist_ok=True)
-    shutil.copy(SOURCE, root / "flights.csv.zip")
+    with zipfile.ZipFile(root / SOURCE.name, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        archive.writestr("flights.csv", read_csv())
+    return root / SOURCE.name
 
 
 def hash_row(row: dict[str, Any]) -> int:
@@ -49,11 +64,10 @@ def hash_row(row: dict[str, Any]) -> int:
 
 
 @functools.cache
-def count_expected_rows() -> "Counter[int]":
-    with zipfile.ZipFile(SOURCE) as archive, archive.open("flights.csv") as raw:
-        names, *lines = csv.reader(io.TextIOWrapper(raw, "utf-8", newline=""))
+def count_expected_rows(stride: int = STRIDE) -> "Counter[int]":
+    names, *lines = csv.reader(io.StringIO(read_csv(stride).decode(), newline=""))
     rows = Counter(hash_row(dict(zip(names, line, strict=True))) for line in lines)
-    assert rows.total() == ROWS
+    assert rows.total() == len(range(0, ALL_ROWS, stride))
     return rows
 
 
@@ -78,18 +92,16 @@ def check_published(folder: Path, rows: "Counter[int]") -> None:
 
 @functools.cache
 def read_table() -> pa.Table:
-    """Every flight as text, in the order of KEY."""
-    with zipfile.ZipFile(SOURCE) as archive:
-        names = archive.read("flights.csv").partition(b"\n")[0].decode().split(",")
-        text = arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()))
-        with archive.open("flights.csv") as raw:
-            return arrow_csv.read_csv(raw, convert_options=text).sort_by(KEY)
+    """The flights as text, in the order of KEY."""
+    names = read_csv().partition(b"\n")[0].decode().split(",")
+    text = arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()))
+    return arrow_csv.read_csv(io.BytesIO(read_csv()), convert_options=text).sort_by(KEY)
 
 
 def load_into_mariadb(folder: Path, base: ScratchDatabase) -> None:
     """Fill the table `flights` of a MariaDB server on this host, which reads the file itself."""
-    with zipfile.ZipFile(SOURCE) as archive:
-        file = archive.extract("flights.csv", folder)
+    file = folder / "flights.csv"
+    file.write_bytes(read_csv())
     names = read_table().column_names
     texts = {"carrier": "varchar(9)", "tailnum": "varchar(9)", "origin": "varchar(9)", "dest": "varchar(9)"}
     types = {**dict.fromkeys(names, "int"), **texts, "time_hour": "timestamp"}

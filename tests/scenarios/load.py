@@ -8,13 +8,10 @@ of flights run beside it into the shared root. What was acknowledged is remember
 
 import asyncio
 import contextlib
-import csv
 import functools
-import io
 import itertools
 import random
 import time
-import zipfile
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -214,13 +211,5 @@ def check_nodes(nodes: Sequence[Node]) -> None:
 
 def write_flights(root: Path, every: int) -> "Counter[int]":
     """Write every n-th flight into flights.csv, and return the hashes of those rows."""
-    if every == 1:
-        with zipfile.ZipFile(flights.SOURCE) as archive:
-            archive.extract("flights.csv", root)
-        return flights.count_expected_rows()
-    with zipfile.ZipFile(flights.SOURCE) as archive, archive.open("flights.csv") as raw:
-        reader = csv.reader(io.TextIOWrapper(raw, "utf-8", newline=""))
-        head, rows = next(reader), list(itertools.islice(reader, 0, None, every))
-    with (root / "flights.csv").open("w", encoding="utf-8", newline="") as out:
-        csv.writer(out, lineterminator="\n").writerows([head, *rows])
-    return Counter(flights.hash_row(dict(zip(head, row, strict=True))) for row in rows)
+    (root / "flights.csv").write_bytes(flights.read_csv(every))
+    return flights.count_expected_rows(every)

@@ -45,7 +45,7 @@ async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None
     async with Mesh(tmp_path, "abcd") as mesh:
         first = mesh.nodes[0]
         kept = [(await submit_task(mesh.nodes[number % 4], SPEC)).id for number in range(60)]
-        task = (await submit_task(first, flights.make_spec(16_000))).id
+        task = (await submit_task(first, flights.make_spec(flights.ROWS / 22))).id
         await wait_for_records(first, task, flights.ROWS // 10)
         target = mesh.get_node((await list_executors(first, task))[-1])
         asked = next(node for node in mesh.nodes if node is not target)

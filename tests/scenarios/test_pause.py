@@ -33,7 +33,7 @@ async def test_the_lone_side_stops_within_the_ttl_and_goes_on_afterwards(tmp_pat
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
         await wait_until_voting(*mesh.nodes)
-        spec = {**flights.make_spec(rate=15_000), "on_partition": "pause"}
+        spec = {**flights.make_spec(flights.ROWS / 22), "on_partition": "pause"}
         task = (await submit_task(mesh.nodes[0], spec)).id
         await wait_for_records(mesh.nodes[0], task, flights.ROWS // 10)
         lone, *others = mesh.nodes
@@ -60,7 +60,7 @@ async def test_the_greater_side_goes_on(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
         await wait_until_voting(*mesh.nodes)
-        task = (await submit_task(mesh.nodes[0], {**flights.make_spec(rate=15_000), "on_partition": "pause"})).id
+        task = (await submit_task(mesh.nodes[0], {**flights.make_spec(flights.ROWS / 22), "on_partition": "pause"})).id
         await wait_for_records(mesh.nodes[0], task, flights.ROWS // 10)
         steward = mesh.get_node((await fetch_task(mesh.nodes[0], task)).steward or "")
         others = [node for node in mesh.nodes if node is not steward]

@@ -43,7 +43,7 @@ async def _run_flights(mesh: Mesh, by: int = 0) -> tuple[str, set[str]]:
 async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(tmp_path: Path, *, declared_shared: bool) -> None:
     """Also where it is declared shared by mistake: a share that is not mounted must not swallow rows."""
     root = tmp_path / "root"
-    place = _make_setup_factory(OWN_DISK, root, flights.SOURCE)
+    place = _make_setup_factory(OWN_DISK, root, flights.copy_source(tmp_path / "source"))
     async with Mesh(tmp_path, shared=declared_shared, root=root, place=place) as mesh:
         _, nodes = await _run_flights(mesh)
         assert len(nodes) == 1

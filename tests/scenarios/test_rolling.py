@@ -38,7 +38,7 @@ async def _control_nodes(nodes: list[Node], action: str) -> None:
 async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit_task(mesh.nodes[0], flights.make_spec(16_000))).id
+        task = (await submit_task(mesh.nodes[0], flights.make_spec(flights.ROWS / 22))).id
         seen = await wait_for_records(mesh.nodes[0], task, flights.ROWS // 10)
         leaving = mesh.get_node(str(seen.steward))
         leaving.send_signal(signal.SIGTERM)

@@ -90,7 +90,7 @@ async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> No
 async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit_task(mesh.nodes[0], flights.make_spec(4_000))).id
+        task = (await submit_task(mesh.nodes[0], flights.make_spec(flights.ROWS / 84))).id
         done = asyncio.create_task(wait_for_end(mesh.nodes[0], task, 200))
         rounds = 0
         while not done.done():

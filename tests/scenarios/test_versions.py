@@ -42,7 +42,7 @@ async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, lat
     rng = random.Random(SEED)
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit_task(mesh.nodes[0], flights.make_spec(rate=8_000))).id
+        task = (await submit_task(mesh.nodes[0], flights.make_spec(flights.ROWS / 42))).id
         first, second, third = rng.sample(mesh.nodes, 3)
         steps = [(first, later), (second, later), (second, None), (second, later), (third, later)]
         await wait_for_records(first, task, int(flights.ROWS * 0.03))
@@ -71,7 +71,7 @@ async def test_a_mesh_of_mixed_versions_survives_kills(tmp_path: Path, later: Pa
         await restart_as(rng.choice(mesh.nodes), later, signal.SIGTERM)
         await mesh.wait_until_ready()
         ids = [(await submit_task(rng.choice(mesh.nodes), SCHEDULED_SPEC)).id for _ in range(20)]
-        task = (await submit_task(rng.choice(mesh.nodes), flights.make_spec(16_000))).id
+        task = (await submit_task(rng.choice(mesh.nodes), flights.make_spec(flights.ROWS / 22))).id
         for share in (0.2, 0.5):
             await wait_for_records(mesh.nodes[0], task, int(flights.ROWS * share))
             victim = rng.choice(mesh.nodes)
