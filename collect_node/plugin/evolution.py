@@ -61,7 +61,7 @@ TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
 _NULL_REMEDY = " in the source"
 _KEY_REMEDY = "make the column text, or cast the field with the transform `fields` if the spelling does not matter"
-_RESPELLED_KEY = f"a text key was stored in another spelling, so two keys may have become one; {_KEY_REMEDY}"
+RESPELLED_KEY = f"a text key was stored in another spelling, so two keys may have become one; {_KEY_REMEDY}"
 
 
 def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -141,6 +141,11 @@ def _spell_key(value: Any, target: Type) -> str:
         return str(convert_value(value, types.TEXT))
     text = format(Decimal(str(value or abs(value))), "f")
     return text.rstrip("0").removesuffix(".") if "." in text and target.precision is None else text
+
+
+def is_respelled_key(text: str, value: Any, field: Field | None, target: Type) -> bool:
+    """Check whether a text key is not the standard spelling of `value`, its Python form in the type `target`."""
+    return _has_text_keys(field, target) and text != _spell_key(value, target)
 
 
 def _find_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -> tuple[int, dict[int, str]]:
@@ -481,7 +486,7 @@ class SchemaEvolution:
                 f"spelling of its keys, so two keys may become one; {_KEY_REMEDY}"
             )
         count, misfits = _find_respelled_keys(values, converted, column.type)
-        self._count_changed_values(column, _RESPELLED_KEY, count)
+        self._count_changed_values(column, RESPELLED_KEY, count)
         return misfits
 
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:

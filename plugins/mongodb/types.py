@@ -23,7 +23,14 @@ from bson.int64 import Int64
 from bson.objectid import ObjectId
 
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
-from collect_node.plugin.evolution import MAX_FIELDS, TYPED_COLUMNS, describe_null_text, transpose_records
+from collect_node.plugin.evolution import (
+    MAX_FIELDS,
+    RESPELLED_KEY,
+    TYPED_COLUMNS,
+    describe_null_text,
+    is_respelled_key,
+    transpose_records,
+)
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
 from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
@@ -158,6 +165,7 @@ class DocumentEncoder:
 
     def __init__(self, schema: Schema, records: Sequence[Record], types: Mapping[str, str]) -> None:
         self._types = types
+        self._fields = {field.name: field for field in schema.fields}
         self._declared = {
             field.name: field
             for field in schema.fields
@@ -179,7 +187,7 @@ class DocumentEncoder:
             raise ValueError(str(error)) from None
 
     def check_key(self, record: Record, key: Sequence[str]) -> None:
-        """Raise ValueError if the stored form of a key could also stand for another key."""
+        """Raise ValueError if a key would be cut, or respelled as an integer. Count the other respelled keys."""
         for name in key:
             value = stored = record[name]
             if type(value) is int:
@@ -190,10 +198,23 @@ class DocumentEncoder:
             stored = self._encode_field(name, stored)
             is_cut = isinstance(stored, DatetimeMS | None) and self.changed != changes
             self.changed = changes
-            is_respelled = isinstance(value, str) and isinstance(stored, int) and value != str(+stored)
-            if is_cut or (is_respelled and name in self._types and not isinstance(stored, bool)):
+            is_respelled = type(value) is str and not isinstance(stored, str | None) and self._respells_key(name, value)
+            if is_cut or (is_respelled and type(stored) in (int, Int64)):
                 problem = f"the key {name} is {to_json_value(value)!r}, which would be stored like another key"
                 raise ValueError(f'{problem}; store it as text, with types = {{ {name} = "text" }}')
+            if is_respelled:
+                self.changed[name, RESPELLED_KEY] += 1
+
+    def _respells_key(self, name: str, text: str) -> bool:
+        """MongoDB compares numbers by value, so a decimal has the same standard spelling at any scale."""
+        named = self._types.get(name)
+        if named == OBJECT_ID:
+            return text != text.lower()
+        field = self._fields.get(name)
+        target = parse_type(named) if named else self._declared[name].type
+        value = convert_named_value(name, named, text) if named else convert_value(text, target)
+        value = int(value) if type(value) is Int64 else value
+        return is_respelled_key(text, value, field, Type("decimal") if target.kind == "decimal" else target)
 
     def _encode_field(self, name: str, value: Any) -> Any:
         field = self._declared.get(name)
