@@ -30,7 +30,7 @@ help:
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests: all that need no server, no root and no long scenario"
 	@echo "make test-all  run all tests; those that lack a server, root or ../shared are skipped with the reason"
-	@echo "make check     check style, types, import rules and the documentation site, and install the wheels in empty environments"
+	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
 	@echo "make servers   install ClickHouse, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba and Maven)"
@@ -82,8 +82,8 @@ demo-sites: $(VENV)/ready
 
 # Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
 PYTEST := SSL_CERT_FILE=/dev/null $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
-# A test that hangs fails after ten minutes, with the stacks of its threads.
-WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
+# A test that hangs fails after twenty minutes, with the stacks of its threads. The longest take ten on a slow host.
+WATCHDOG := -o faulthandler_timeout=1200 -o faulthandler_exit_on_timeout=true
 
 test: $(VENV)/ready
 	$(PYTEST) $(WATCHDOG) -m 'not slow' $(PYTEST_ARGS)
@@ -96,7 +96,6 @@ check: $(VENV)/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/python -m pytest -q tests/test_architecture.py
 	$(BIN)/python -m tests.wheel
 	$(MKDOCS) build
 

@@ -67,6 +67,7 @@ LAYERS = {
 
 STDLIB = sys.stdlib_module_names
 VAGUE_FILE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
+SyntaxNodes = list[tuple[Path, ast.AST]]
 
 
 def list_sources(folder: Path) -> list[Path]:
@@ -88,11 +89,19 @@ def _parse_imports(path: Path) -> Iterator[tuple[str, str]]:
             yield from ((statement.module or "", alias.name) for alias in statement.names)
 
 
+@pytest.fixture(scope="module")
+def product() -> SyntaxNodes:
+    """Every node of the product's syntax trees, with its file."""
+    paths = [path for package in PACKAGES for path in list_sources(ROOT / package)]
+    return [(path, node) for path in paths for node in ast.walk(ast.parse(path.read_bytes()))]
+
+
 def list_pure_sources() -> list[Path]:
     folders = (ROOT / "gossip", ROOT / "sharding", ROOT / "state", ROOT / "node" / "core")
     return [path for folder in folders for path in list_sources(folder) if "storage" not in path.parts]
 
 
+@functools.cache
 def build_import_graph() -> dict[str, set[str]]:
     """Module -> the modules of this project that it imports."""
     modules = {
@@ -242,17 +251,17 @@ def test_the_plugin_example_needs_the_api_only() -> None:
         assert not wrong, f"{format_path(path)} imports {wrong}"
 
 
-def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
+def test_no_member_of_a_plugin_is_looked_up_by_name(product: SyntaxNodes) -> None:
     """The base classes declare every member with its default, so that mypy checks each use."""
     members = {name for base in (Source, Sink, Transform) for name in [*dir(base), *get_type_hints(base)]} - set(
         dir(object)
     ) | {"find_ignored"}
     wrong = [
         f"{format_path(path)}:{call.lineno}"
-        for package in ("collect_node", "node", "plugins")
-        for path in list_sources(ROOT / package)
-        for call in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(call, ast.Call) and ast.unparse(call.func) in ("getattr", "hasattr", "setattr")
+        for path, call in product
+        if isinstance(call, ast.Call) and isinstance(call.func, ast.Name)
+        if call.func.id in ("getattr", "hasattr", "setattr")
+        if path.relative_to(ROOT).parts[0] in ("collect_node", "node", "plugins")
         if ast.unparse(call.args[1]).strip("'") in members
         or re.search(r"\b(plugin|source|collector|sink|transform)\b", ast.unparse(call.args[0]))
     ]
@@ -307,19 +316,12 @@ def test_no_field_hides_the_type_of_another(package: str) -> None:
             assert not names & used, f"{format_path(path)}: {class_def.name}"
 
 
-def walk_product() -> Iterator[tuple[Path, ast.AST]]:
-    for package in PACKAGES:
-        for path in list_sources(ROOT / package):
-            for node in ast.walk(ast.parse(path.read_bytes())):
-                yield path, node
-
-
-def test_functions_of_a_module_are_named_with_a_verb_and_an_object() -> None:
+def test_functions_of_a_module_are_named_with_a_verb_and_an_object(product: SyntaxNodes) -> None:
     """A method may be one verb, because its class is the object. Decorators and annotations read better short."""
     allowed = {"main", "copy", "read", "about", "handles"}
     wrong = [
         f"{format_path(path)}: {function.name}"
-        for path, module in walk_product()
+        for path, module in product
         if isinstance(module, ast.Module) and "starter" not in path.parts
         for function in module.body
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) and function.name not in allowed
@@ -328,30 +330,30 @@ def test_functions_of_a_module_are_named_with_a_verb_and_an_object() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_a_public_class_name_occurs_once_in_a_package() -> None:
+def test_a_public_class_name_occurs_once_in_a_package(product: SyntaxNodes) -> None:
     counts = Counter(
         (path.relative_to(ROOT).parts[0], node.name)
-        for path, node in walk_product()
+        for path, node in product
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_") and "starter" not in path.parts
     )
     assert [name for name, count in counts.items() if count > 1] == []
 
 
-def test_variables_and_constants_say_what_they_hold() -> None:
+def test_variables_and_constants_say_what_they_hold(product: SyntaxNodes) -> None:
     vague = re.compile(r"_?(found|one|some|told|said|MOST(_\w+)?)")
     wrong = [
         f"{format_path(path)}:{node.lineno}"
-        for path, node in walk_product()
+        for path, node in product
         if isinstance(node, ast.arg | ast.Name) and vague.fullmatch(node.arg if isinstance(node, ast.arg) else node.id)
         if path.parent.name != "schema"  # its fields are names of the HTTP API
     ]
     assert not wrong, "\n".join(wrong)
 
 
-def test_conditional_expressions_are_not_nested() -> None:
+def test_conditional_expressions_are_not_nested(product: SyntaxNodes) -> None:
     wrong = [
         f"{format_path(path)}:{node.lineno}"
-        for path, node in walk_product()
+        for path, node in product
         if isinstance(node, ast.IfExp) and sum(isinstance(inner, ast.IfExp) for inner in ast.walk(node)) > 1
     ]
     assert not wrong, "\n".join(wrong)
@@ -388,11 +390,11 @@ def is_platform_call(node: ast.AST) -> bool:
     return False
 
 
-def test_calls_that_depend_on_the_operating_system_have_one_home() -> None:
+def test_calls_that_depend_on_the_operating_system_have_one_home(product: SyntaxNodes) -> None:
     """They belong in `collect_node.platform`. The resolver of Kafka calls a library, not the system."""
     wrong = [
         f"{format_path(path)}: {ast.unparse(node)}"
-        for path, node in walk_product()
+        for path, node in product
         if is_platform_call(node) and path.parent != ROOT / "collect_node" / "platform"
     ]
     assert wrong == ["plugins/kafka/resolver.py: import ctypes"]

@@ -15,7 +15,9 @@ from collect_node import AsyncClient
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page
 
-CHROMIUM_PATH = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The headless shell comes first, because the whole browser draws its own interface for each new tab."""
+CHROMIUM_PATH = next(filter(None, map(shutil.which, BROWSERS)), None)
 NEEDS_BROWSER = pytest.mark.skipif(CHROMIUM_PATH is None, reason="needs Chromium")
 TIMEOUT_MS = 120_000
 AXE_PATH = Path(__file__).parents[2] / ".node-servers/node_modules/axe-core/axe.min.js"

@@ -97,6 +97,7 @@ async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_p
                 await fetch_task(node, ids[3])
 
 
+@pytest.mark.campaign
 async def test_what_is_archived_is_verified(tmp_path: Path) -> None:
     write_rows(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

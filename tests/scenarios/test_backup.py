@@ -53,6 +53,7 @@ async def _wait_until_equal(mesh: Mesh, ids: list[str]) -> None:
     await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", 30, 1.0)
 
 
+@pytest.mark.campaign
 async def test_an_old_backup_rejoins_under_a_new_boot(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     async with Mesh(tmp_path) as mesh:

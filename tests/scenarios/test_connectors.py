@@ -80,6 +80,7 @@ async def collect_on(mesh: Mesh, node: Node, **task: Any) -> tuple[str, str]:
     return Path(home).parents[1].name, library
 
 
+@pytest.mark.campaign
 async def test_a_tap_installed_through_one_node_runs_on_a_node_that_joins_later(tmp_path: Path, index: Path) -> None:
     async with Mesh(tmp_path, ["a", "b"], place=place_node) as mesh, mesh.nodes[0].open_client() as client:
         a = mesh.nodes[0]

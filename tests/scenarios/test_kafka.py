@@ -179,7 +179,7 @@ def build_tasks(source: str, broker: str, sink: str) -> tuple[dict[str, Any], di
 
 
 @pytest.mark.parametrize("rounds", [1, 4], ids=["once", "often"])
-@pytest.mark.campaign("often")
+@pytest.mark.campaign
 async def test_every_record_arrives_once_in_both_directions(
     rounds: int, broker: Broker, postgresql_logical: str, tmp_path: Path
 ) -> None:

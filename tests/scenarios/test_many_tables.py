@@ -66,6 +66,7 @@ async def check_run(node: Node, task: str, source: ScratchDatabase, sink: Scratc
     return [*ended.run.warnings]
 
 
+@pytest.mark.campaign
 async def test_kills_between_and_during_groups_leave_exact_copies(postgresql: str, node: Node) -> None:
     """The tables have no key, so that nothing hides a row that is stored twice."""
     seed = choose_seed(0)

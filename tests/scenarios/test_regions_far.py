@@ -22,6 +22,7 @@ PORT = 9000
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
 
+@pytest.mark.campaign
 async def test_a_region_waits_for_no_other_and_what_is_near_is_measured(tmp_path: Path) -> None:
     async with RegionMesh(tmp_path, delay=DELAY, loss=LOSS, profile="lan") as mesh:
         write_source(mesh.root)

@@ -15,6 +15,7 @@ REGIONS = {"e1": "eu", "e2": "eu", "e3": "eu", "u1": "us", "a1": "ap"}
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
 
+@pytest.mark.campaign
 async def test_in_a_cut_between_regions_a_task_goes_on_at_home_alone(tmp_path: Path) -> None:
     async with RegionMesh(tmp_path, REGIONS, delay=0.02) as mesh:
         write_source(mesh.root)

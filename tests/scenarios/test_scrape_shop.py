@@ -54,6 +54,7 @@ def check_products(mesh: Mesh, shop: Shop) -> None:
 
 
 @NEEDS_BROWSER
+@pytest.mark.campaign
 async def test_the_guide_works_with_a_killed_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(TASK.splitlines()) < 30
     monkeypatch.setenv("COLLECT_SECRET_SHOP_LOGIN", PASSWORD)

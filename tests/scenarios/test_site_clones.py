@@ -191,6 +191,7 @@ async def test_of_two_running_clones_one_is_refused(shop: Shop) -> None:
     await shop.sell_and_compare()
 
 
+@pytest.mark.campaign
 async def test_the_original_returns_with_a_buffer_after_its_clone_has_delivered(shop: Shop) -> None:
     original = await shop.open("appended", "replaced", "mirrored")
     await shop.delete_refund()

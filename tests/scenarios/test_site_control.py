@@ -44,6 +44,7 @@ async def wait_for_mirror(mesh: SiteMesh, till: ScratchDatabase) -> None:
     await wait_until(is_equal, "the copy equals the source", every=0.3)
 
 
+@pytest.mark.campaign
 async def test_site_keeps_everything_while_its_main_mesh_is_restored(tmp_path: Path, postgresql_logical: str) -> None:
     till, keys, port = ScratchDatabase(postgresql_logical), generate_keys(), reserve_ports(1)
     till.run("CREATE TABLE sales (id int PRIMARY KEY)", "INSERT INTO sales VALUES (1)")

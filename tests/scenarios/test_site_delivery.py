@@ -111,6 +111,7 @@ def read_parquet(folder: Path) -> Rows:
         return []
 
 
+@pytest.mark.campaign
 async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -> None:
     first, second = [await shops.open_shop(name) for name in ("berlin", "paris")]
     await shops.submit("upsert", shops.build_sink("upserted"), **INCREMENTAL)

@@ -467,6 +467,7 @@ async def test_floods_do_not_stop_the_others(company: Company) -> None:
             flood.cancel()
 
 
+@pytest.mark.campaign
 async def test_slow_bodies_do_not_stop_the_others(company: Company) -> None:
     site, other = await company.add_intruder(), await company.add_intruder()
     url, size = URL(site.caller.url), MAX_SESSION_BYTES

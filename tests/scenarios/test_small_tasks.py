@@ -110,6 +110,7 @@ async def test_a_kill_during_a_shared_commit_writes_no_row_twice(small_tasks: Sm
         small_tasks.check_rows()
 
 
+@pytest.mark.campaign
 async def test_kills_at_random_moments_write_no_row_twice(small_tasks: SmallTasks) -> None:
     rng = random.Random(int(os.environ.get("SCENARIO_SEED", "0")))
     await small_tasks.submit(1)

@@ -59,6 +59,7 @@ async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
     flights.check_rows(pa.Table.from_pylist(rows), day)
 
 
+@pytest.mark.campaign
 async def test_rabbitmq_to_postgresql_survives_a_kill(tmp_path: Path, rabbitmq: str, postgres: ScratchDatabase) -> None:
     """The server gives the messages of a dead node again. The key of the sink tells them from new ones."""
     queue = ScratchQueue(rabbitmq)
@@ -114,6 +115,7 @@ class _ShopApi:
         return web.json_response([{"id": id_} for id_ in range(ITEMS)[PAGE * page - PAGE : PAGE * page]])
 
 
+@pytest.mark.campaign
 async def test_mysql_changes_to_postgresql_survive_kills(
     tmp_path: Path, mysql: ScratchDatabase, postgres: ScratchDatabase
 ) -> None:

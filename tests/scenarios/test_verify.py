@@ -134,6 +134,7 @@ async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> No
         await wait_until(all_there, "the mended node tells of all tasks alone", 30)
 
 
+@pytest.mark.campaign
 async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: Path) -> None:
     """The slots must not be compacted: a node then sends the snapshot and reads no log."""
     async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh:

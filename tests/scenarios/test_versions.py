@@ -37,6 +37,7 @@ async def has_warning(node: Node, text: str) -> bool:
 
 
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)

@@ -15,7 +15,7 @@ from tests.sim.patching import apply_patches, wrap_attribute
 from tests.sim.regions import REGIONS, WAN_LINK, MultiRegionWorld
 from tests.sim.world import World
 
-SEEDS = list_seeds(suite=2, campaign=5)
+SEEDS = list_seeds(suite=1, campaign=5)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -53,7 +53,7 @@ def beside() -> Iterator[WorldRunner]:
 
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE}))
-@pytest.mark.campaign("4", "6", "5")
+@pytest.mark.campaign("[2-6]")
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.run_seed(seed).failure is None

@@ -195,6 +195,7 @@ def list_rows(models: dict[str, list[Record]]) -> Counter[tuple[Any, ...]]:
     "duckdb-append-*",
     "duckdb-replace-*",
     "duckdb-upsert-*",
+    "duckdb-keyed*",
     "firebird-replace-*",
     "firebird-upsert-*",
     "firebird-keyed*",
@@ -259,6 +260,7 @@ async def test_a_mirror_changes_only_the_rows_of_its_site(db: Warehouse, kind: s
 
 
 @pytest.mark.parametrize("changes", [False, True])
+@pytest.mark.campaign("duckdb-False")
 async def test_only_the_site_that_has_lost_rows_is_told(db: Warehouse, changes: bool) -> None:
     a, b = (Site(db, name, "upsert", ("id",), changes=changes, on_delete="delete") for name in "ab")
     for site in (a, b):
@@ -280,6 +282,7 @@ async def test_only_the_site_that_has_lost_rows_is_told(db: Warehouse, changes: 
 
 @pytest.mark.parametrize("db", ["postgresql", "mariadb"], indirect=True)
 @pytest.mark.parametrize("mode", ["replace", "upsert"])
+@pytest.mark.campaign("replace-postgresql", "upsert-mariadb")
 async def test_many_sites_begin_at_once_with_arrow_columns(db: Warehouse, mode: str) -> None:
     sites = [Site(db, f"s{number}", mode, ("id",), on_delete="delete") for number in range(12 * len(SEEDS))]
 
@@ -379,6 +382,7 @@ async def test_a_site_cannot_write_as_another_one(db: Warehouse) -> None:
 
 @only_sql
 @pytest.mark.parametrize("mode", ["replace", "upsert"])
+@pytest.mark.campaign("replace-duckdb")
 async def test_a_site_cannot_change_the_key_or_narrow_a_column(db: Warehouse, mode: str) -> None:
     a, b = (Site(db, name, mode, ("id",)) for name in "ab")
     a.fields[1] = Field("v", parse_type("text(20)"))
