@@ -2,8 +2,8 @@
 
 The suite runs a few fixed seeds, so that a commit passes or fails for good. `make chaos` sets CAMPAIGN=1: it repeats
 each scenario more often, and draws new seeds for those with real nodes. It also runs the cases that the
-marker `campaign` names. They repeat a scenario of the suite with another server, mode, size or fault, or are long
-scenarios whose features have shorter tests in the suite.
+marker `campaign` names. They repeat a scenario of the suite with another server, mode, size or fault, or are among
+the longest scenarios.
 """
 
 import os

@@ -174,7 +174,7 @@ def test_two_nodes_with_one_key_are_reported_on_both_sides(seed: int) -> None:
 
 @pytest.mark.parametrize(("n", "frozen", "running"), [(100, 8.0, 1.0), (40, 5.0, 1.0), (40, 2.0, 0.5), (40, 20.0, 2.0)])
 @pytest.mark.slow
-@pytest.mark.campaign("100-*")
+@pytest.mark.campaign("100-*", "40-5.0-1.0")
 def test_frozen_members_never_bury_healthy_ones(n: int, frozen: float, running: float) -> None:
     mesh = build_settled_mesh(n, 1, SwimConfig.lan(), Link())
     victims = [NodeId(f"n{number}") for number in range(n // 5)]

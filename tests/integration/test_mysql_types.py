@@ -64,6 +64,7 @@ def read_values(session: Session, table: str, types: list[str]) -> set[tuple[str
 
 
 @pytest.mark.parametrize(("source", "sink"), ROUTES)
+@pytest.mark.campaign("mysql8-mariadb")
 async def test_a_mirror_is_the_same_after_the_log_and_after_a_load(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, source: str, sink: str
 ) -> None:

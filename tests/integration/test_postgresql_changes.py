@@ -154,6 +154,7 @@ def generate_transaction(chance: random.Random) -> str:
 
 
 @on_each_version
+@pytest.mark.campaign("postgresql_logical")
 async def test_values_from_the_log_equal_those_of_the_table(task: Replication) -> None:
     columns = ", ".join(f"c{index} {name}" for index, name in enumerate(TYPES))
     rows = [", ".join(f"'{values[min(n, len(values) - 1)]}'" for values in TYPES.values()) for n in range(2)]
@@ -215,6 +216,7 @@ async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.
 
 
 @on_each_version
+@pytest.mark.campaign("postgresql18_logical")
 async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> None:
     names = ["added", "filled", "rewritten", "renamed", "swapped", "rekeyed", "emptied", "pingpong", "readded"]
     await task.run_task(
@@ -245,6 +247,7 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
 
 
 @on_each_version
+@pytest.mark.campaign("postgresql_logical")
 async def test_changes_of_partitions_and_types_lead_to_a_load(task: Replication) -> None:
     names = ["filled", "reattached", "brief", "emptied"]
     await task.run_task(

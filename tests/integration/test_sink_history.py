@@ -137,7 +137,7 @@ def for_sinks(*kinds: str) -> pytest.MarkDecorator:
 
 
 @for_sinks(*ALL_SINKS)
-@pytest.mark.campaign("mariadb", "mongodb")
+@pytest.mark.campaign("mariadb", "mongodb", "s3")
 async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyTask) -> None:
     first = copy.add_rows()
     await copy.submit(**INCREMENTAL)
@@ -160,7 +160,7 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
 
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)
-@pytest.mark.campaign("mariadb")
+@pytest.mark.campaign("mariadb", "s3")
 async def test_missing_records_stop_the_task_but_erased_ones_do_not(copy: CopyTask) -> None:
     copy.add_rows()
     await copy.submit(**INCREMENTAL)

@@ -112,6 +112,7 @@ async def test_without_a_majority_nobody_gets_a_lock(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("names", [("a",), ("a", "b")])
+@pytest.mark.campaign("names1")
 async def test_a_small_mesh_has_locks_too(tmp_path: Path, names: tuple[str, ...]) -> None:
     async with Mesh(tmp_path, names) as mesh:
         await wait_until_voting(*mesh.nodes)

@@ -140,6 +140,7 @@ async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -
     await shops.wait_until_equal(lambda: shops.read_table("appended"))
 
 
+@pytest.mark.campaign
 async def test_a_column_named_site_arrives_and_its_rows_are_repaired(shops: Shops) -> None:
     site, client = await shops.open_shop("rome"), shops.mesh.client
     till, warehouse = site.root / "till.db", shops.warehouse
@@ -247,6 +248,7 @@ async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[
     await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: sorted({*history, *shops.read_sales()}))
 
 
+@pytest.mark.campaign
 async def test_a_restored_site_catches_up_without_a_schedule(shops: Shops, tmp_path: Path) -> None:
     site = await shops.open_shop("unscheduled")
     shops.sell(site, 10)

@@ -137,7 +137,7 @@ def test_five_seconds_on_five_off_for_ten_minutes_moves_a_slot_once() -> None:
 
 @pytest.mark.parametrize("on", [12.0, 30.0, 60.0, 120.0])
 @pytest.mark.slow
-@pytest.mark.campaign("30.0", "60.0")
+@pytest.mark.campaign("30.0", "60.0", "12.0")
 def test_a_slower_flap_is_damped_after_a_few_deaths(on: float) -> None:
     """Whatever the period: after the third death within the window nothing moves until it is stable."""
     world = FlappingMesh(OwnershipConfig(), on=on, off=5.0)

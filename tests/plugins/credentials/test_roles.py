@@ -199,6 +199,7 @@ DISCARD = {"plugin": "discard"}
         ("iceberg", {"catalog": CATALOG | {"table": "sales.vended", "vended_credentials": True}}, "vended"),
     ],
 )
+@pytest.mark.campaign("iceberg-*-writer")
 def test_a_connection_of_a_tenant_writes_and_reads_with_its_role(
     node: Node, plugin: str, options: dict[str, Any], role: str
 ) -> None:

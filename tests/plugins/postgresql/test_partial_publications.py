@@ -41,6 +41,7 @@ def generate_changes(chance: random.Random) -> str:
 
 
 @pytest.mark.parametrize("server", LOGICAL_SERVERS)
+@pytest.mark.campaign("postgresql_logical")
 async def test_a_mirror_holds_what_is_published(request: pytest.FixtureRequest, server: str, tmp_path: Path) -> None:
     async def publish(listed: str, filters: dict[str, str]) -> None:
         tables = ", ".join(f"{name} WHERE ({condition})" for name, condition in filters.items())

@@ -80,6 +80,7 @@ def set_defaults(url: str, *settings: str) -> None:
     [(TYPES, "ALTER TABLE t ADD PRIMARY KEY (id)"), ("", "ALTER TABLE t ADD PRIMARY KEY (id)"), (TYPES, "")],
     ids=["same types", "without the user's types", "without a key"],
 )
+@pytest.mark.campaign("without the user*")
 def test_generated_values_arrive_unchanged_whatever_the_settings(postgresql: str, sink_types: str, key: str) -> None:
     columns = ", ".join(
         f"CASE WHEN random() > 0.1 THEN ({value})::{kind} END::{kind} AS {name}"

@@ -74,7 +74,7 @@ def read_tables(session: Session, names: Sequence[str]) -> dict[str, list[tuple[
 
 
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.campaign("sqlite")
+@pytest.mark.campaign("sqlite", "mariadb")
 def test_tables_that_refer_to_each_other_are_filled_and_replaced(open_database: OpenDatabase, server: str) -> None:
     source = open_database("sqlite")
     sink = open_database(server)
@@ -134,6 +134,7 @@ def create_stamp(sink: Session, event: str) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.campaign("mariadb")
 def test_triggers_change_no_copied_value_unnoticed(open_database: OpenDatabase, server: str) -> None:
     source = open_database("sqlite")
     sink = open_database(server)

@@ -130,6 +130,7 @@ async def test_two_executors_of_one_run_store_the_rows_once(route: Route) -> Non
         assert copied == TABLES or route.sink.url.startswith("mysql")  # there, each may find a table of the other
 
 
+@pytest.mark.campaign("duckdb")
 async def test_a_table_that_needs_a_closer_look_is_left_to_its_shards(route: Route) -> None:
     route.fill_table("large", PAGE_ROWS)
     route.fill_table("prepared", 3)
