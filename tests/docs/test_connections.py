@@ -20,6 +20,7 @@ PAGE = DOCS / "connections.md"
 CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=client -keyout client.key -out client.pem"
 
 
+@pytest.mark.campaign
 def test_the_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, postgresql: str, sshd: SshTunnel) -> None:
     url = asyncio.run(create_shop(postgresql, "documented", 1))
     monkeypatch.chdir(tmp_path)

@@ -34,6 +34,7 @@ print(json.dumps(outputs))
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_the_guide_runs_in_a_jupyter_kernel(tmp_path: Path) -> None:
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("JUPYTER", "XDG_"))}
     environ |= {"HOME": str(tmp_path), "PYTHONPATH": str(find_frame_packages())}

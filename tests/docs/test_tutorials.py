@@ -31,7 +31,9 @@ EPILOGUE = "kill $(jobs -pr) 2> /dev/null; wait"
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize("pages", TUTORIALS, ids=lambda pages: pages[-1])
-@pytest.mark.campaign("docs/sites.md", "*/files-to-database.md", "*/many-hosts.md")
+@pytest.mark.campaign(
+    "docs/sites.md", "*/files-to-database.md", "*/many-hosts.md", "*/filter-compute-mask.md", "examples/README.md"
+)
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one shell without a terminal, in a folder that has the examples. At the end, each job is run again."""
     find_program("curl")

@@ -72,6 +72,7 @@ async def keep_writing(task: Replication) -> AsyncIterator[None]:
         await writer
 
 
+@pytest.mark.campaign
 async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Replication) -> None:
     hot = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot SELECT generate_series(0, 50), 0"
     await task.change_source(f"{BANK}; {USERS}; {hot}")
@@ -159,6 +160,7 @@ async def test_now_means_the_start_of_the_last_run(task: Replication) -> None:
     assert [row[1:] for row in list_rows(await task.client.diff("users"))] == [("changed", 9, "copied")]
 
 
+@pytest.mark.campaign
 async def test_an_incremental_task_is_compared_after_its_transforms(task: Replication) -> None:
     await task.change_source(USERS)
     await task.client.store_secret("MASK", "a key of some length")

@@ -60,6 +60,7 @@ async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: st
             assert (await client.diff(name)).state == "equal"
 
 
+@pytest.mark.campaign
 async def test_a_mirror_of_mysql_in_mongodb_is_repaired(mysql8: str, mongodb: str, tmp_path: Path) -> None:
     shop, mesh = ScratchDatabase(mysql8), Mesh(tmp_path, ["a"])
     shop.run(

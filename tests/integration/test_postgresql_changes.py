@@ -187,7 +187,7 @@ async def test_duckdb_finds_rows_by_values_of_all_types(task: Replication) -> No
 
 
 @pytest.mark.parametrize("system", ["mariadb", "sqlite", "duckdb"])
-@pytest.mark.campaign("sqlite", "duckdb")
+@pytest.mark.campaign
 async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.FixtureRequest, system: str) -> None:
     other = ScratchDatabase(request.getfixturevalue(system)) if system == "mariadb" else None
     sink = {
@@ -459,6 +459,7 @@ async def test_a_dropped_mirror_table_is_loaded_again(task: Replication) -> None
     assert task.list_differences() == []
 
 
+@pytest.mark.campaign
 async def test_a_transaction_larger_than_memory_arrives_whole(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (0, 0)")
     await task.run_task(
@@ -469,6 +470,7 @@ async def test_a_transaction_larger_than_memory_arrives_whole(task: Replication)
     assert len(task.sink.fetch_rows("SELECT DISTINCT age(xmin) / 20 FROM t")) <= 2  # savepoints have ids of their own
 
 
+@pytest.mark.campaign
 async def test_transforms_apply_to_deletes_and_to_rows_that_leave_a_filter(task: Replication) -> None:
     steps = [{"plugin": "fields", "where": "balance >= 100", "keep": ["id", "photo"], "rename": {"id": "n"}}]
     chance = random.Random(1)
@@ -566,6 +568,7 @@ async def test_a_load_resumes_and_the_server_restarts(tmp_path: Path) -> None:
             assert task.list_differences() == []
 
 
+@pytest.mark.campaign
 async def test_a_server_that_was_restored_from_its_files_is_noticed(postgresql: str, tmp_path: Path) -> None:
     def restart_after(command: str) -> None:
         server.close()

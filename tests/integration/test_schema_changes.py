@@ -148,7 +148,7 @@ async def task(server: str, tmp_path: Path) -> AsyncIterator[Follower]:
 
 
 @pytest.mark.parametrize("server_name", ["postgresql_logical", "mysql8", "mariadb"])
-@pytest.mark.campaign("mariadb")
+@pytest.mark.campaign("mariadb", "mysql8")
 async def test_only_changes_that_may_alter_values_lead_to_a_load(task: Follower) -> None:
     """Rows are changed directly before and after each statement, and the task runs only afterwards."""
     unseen = UNSEEN[task.system]

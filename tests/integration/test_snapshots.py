@@ -159,7 +159,7 @@ async def wait_for_release(session: Session) -> None:
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb", "mysql8"])
-@pytest.mark.campaign("mariadb")
+@pytest.mark.campaign("mariadb", "mysql8")
 async def test_a_run_reads_one_snapshot_or_says_so(server: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with open_accounts(request.getfixturevalue(server)) as (session, source), connect_session(session.url) as writer:
         async with open_bank(tmp_path, source) as bank:
@@ -222,6 +222,7 @@ async def test_myisam_has_no_snapshot(mariadb: str, tmp_path: Path) -> None:
             check_warning(await bank.finish("busy"), "savings has the engine MyISAM")
 
 
+@pytest.mark.campaign
 async def test_a_snapshot_through_pgbouncer(postgresql: str, pgbouncer: str, tmp_path: Path) -> None:
     with open_accounts(postgresql) as (session, source), transfer_money(session.run):
         async with open_bank(tmp_path, source | {"url": source["url"].replace(postgresql, pgbouncer)}) as bank:
@@ -233,7 +234,7 @@ async def test_a_snapshot_through_pgbouncer(postgresql: str, pgbouncer: str, tmp
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb"])
-@pytest.mark.campaign("mariadb")
+@pytest.mark.campaign
 async def test_a_node_dies_during_the_run(server: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """On PostgreSQL the other nodes keep the snapshot. MariaDB loses it, and the run starts again."""
     with open_accounts(request.getfixturevalue(server)) as (session, source), connect_session(session.url) as writer:

@@ -256,7 +256,7 @@ async def copy_table(mesh: Mesh, source: System, sink: System, **more: Any) -> N
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
 @pytest.mark.parametrize("system", Declarations._fields)
-@pytest.mark.campaign("sqlite", "parquet")
+@pytest.mark.campaign("sqlite", "parquet", "mongodb")
 async def test_a_table_keeps_its_values_and_types(request: pytest.FixtureRequest, tmp_path: Path, system: str) -> None:
     rows = generate_rows(random.Random(system))
     async with create_mesh(tmp_path) as mesh:

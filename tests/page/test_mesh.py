@@ -43,6 +43,7 @@ def test_the_page_is_small() -> None:
 
 @NEEDS_BROWSER
 @pytest.mark.processes
+@pytest.mark.campaign
 async def test_an_operator_handles_alerts_failures_and_nodes_in_the_browser(tmp_path: Path) -> None:
     async with (
         Mesh(tmp_path, ("berlin", "lisbon", "oslo"), place=lambda _: LAN_SETUP) as mesh,

@@ -48,6 +48,7 @@ async def execute_sql(url: str, *statements: str) -> None:
 
 @NEEDS_BROWSER
 @pytest.mark.processes
+@pytest.mark.campaign
 async def test_the_page_tells_whether_the_data_is_complete_and_the_nodes_are_well(
     tmp_path: Path, postgresql: str
 ) -> None:

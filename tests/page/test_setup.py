@@ -369,6 +369,7 @@ async def is_reported_failing(client: AsyncClient, name: str) -> bool | None:
     return name in failed if overview["scanned"] else None
 
 
+@pytest.mark.campaign
 async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, postgresql_logical: str) -> None:
     source, copy = [await create_database(postgresql_logical, name) for name in ("stock", "mirror")]
     await execute(
@@ -431,6 +432,7 @@ async def test_a_plugin_of_a_third_party_gets_a_form(site: Site, tab: BrowserTab
     assert rows == [(7, "closed", len(API_KEY)), (12, "closed", len(API_KEY))]
 
 
+@pytest.mark.campaign
 async def test_an_api_on_a_private_address_is_copied_to_duckdb(site: Site, tab: BrowserTab) -> None:
     async def answer(request: web.Request) -> web.Response:
         is_known = request.headers.get("Authorization") == f"Bearer {API_KEY}"

@@ -68,6 +68,7 @@ def test_a_copy_takes_its_url_and_its_password_variable(port: int, tmp_path: Pat
 
 
 @NEEDS_BROWSER
+@pytest.mark.campaign
 async def test_the_page_adds_a_connection_and_a_task_that_uses_it(port: int, tmp_path: Path) -> None:
     (tmp_path / "orders.csv").write_text("id,item\n1,tea\n")
     with closing(RunningNode(tmp_path)) as node:

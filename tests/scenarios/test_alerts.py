@@ -17,6 +17,7 @@ FAILING = {
 }
 
 
+@pytest.mark.campaign
 async def test_a_successor_sends_one_marked_repeat(tmp_path: Path) -> None:
     async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh, serve_inbox() as inbox:
         sender, witness, _ = sorted(mesh.nodes, key=lambda node: node.id)

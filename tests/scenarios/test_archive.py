@@ -157,6 +157,7 @@ async def test_what_is_damaged_is_taken_from_another_replica(tmp_path: Path) -> 
         assert (await run_verify(other))[:2] == (0, [])
 
 
+@pytest.mark.campaign
 async def test_a_newcomer_gets_the_archive_and_serves_it_alone(tmp_path: Path) -> None:
     """History does not die with the nodes that made it."""
     async with Mesh(tmp_path, ("a", "b")) as mesh:

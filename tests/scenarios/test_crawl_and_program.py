@@ -20,6 +20,7 @@ PAGES = 30
 SCRIPT = """echo $$ $TMPDIR > started; echo '{"id": 1}'; [ -e go ] || sleep 600; echo '{"id": 2}'"""
 
 
+@pytest.mark.campaign
 async def test_both_continue_after_a_kill(tmp_path: Path) -> None:
     mesh, go = Mesh(tmp_path, ["a"]), asyncio.Event()
     (node,) = mesh.nodes

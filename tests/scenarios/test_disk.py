@@ -81,6 +81,7 @@ async def _has_all_tasks(client: AsyncClient, ids: list[str]) -> bool:
     return {task.id async for task in client.iter_tasks()} == set(ids)
 
 
+@pytest.mark.campaign
 async def test_a_damaged_log_is_refused_and_salvaged(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         ids = [(await submit_task(mesh.nodes[number % 3], SPEC)).id for number in range(60)]

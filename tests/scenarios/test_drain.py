@@ -40,6 +40,7 @@ async def fetch_member(by: Node, node: Node) -> Seen | None:
 
 @pytest.mark.shared
 @flights.needs_flights
+@pytest.mark.campaign
 async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path, "abcd") as mesh:

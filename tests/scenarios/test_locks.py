@@ -45,6 +45,7 @@ def get_status(caught: "pytest.ExceptionInfo[ProblemError]") -> int:
     return caught.value.problem.status
 
 
+@pytest.mark.campaign
 async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes

@@ -29,6 +29,7 @@ async def wait_for_reason(node: Node, task: str, words: str) -> None:
     await wait_until(has_reason, f"node {node.name} says {words!r}", 40)
 
 
+@pytest.mark.campaign
 async def test_the_lone_side_stops_within_the_ttl_and_goes_on_afterwards(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

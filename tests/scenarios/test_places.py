@@ -39,7 +39,7 @@ async def _run_flights(mesh: Mesh, by: int = 0) -> tuple[str, set[str]]:
 
 
 @pytest.mark.parametrize("declared_shared", [False, True])
-@pytest.mark.campaign("True")
+@pytest.mark.campaign
 async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(tmp_path: Path, *, declared_shared: bool) -> None:
     """Also where it is declared shared by mistake: a share that is not mounted must not swallow rows."""
     root = tmp_path / "root"

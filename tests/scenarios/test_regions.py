@@ -101,6 +101,7 @@ def write_source(root: Path) -> None:
     (root / "n.csv").write_text("n\n" + "".join(f"{n}\n" for n in range(ROWS)))
 
 
+@pytest.mark.campaign
 async def test_a_region_that_is_cut_off_goes_on_and_merges(tmp_path: Path) -> None:
     async with RegionMesh(tmp_path, delay=0.02) as mesh:
         write_source(mesh.root)

@@ -56,6 +56,7 @@ async def test_what_was_acknowledged_survives_the_death_of_all(tmp_path: Path) -
                 assert {task.id async for task in client.iter_tasks()} == ids
 
 
+@pytest.mark.campaign
 async def test_a_node_with_a_reused_boot_number_exits_at_once(tmp_path: Path) -> None:
     """An old copy of a data directory, and a clock so far behind that a boot is given out twice."""
     spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}

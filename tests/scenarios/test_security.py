@@ -135,6 +135,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
         await mesh.wait_until_ready()
 
 
+@pytest.mark.campaign
 async def test_the_key_rotates_under_a_running_mesh(tmp_path: Path) -> None:
     async with Mesh(tmp_path, ("a", "b", "away")) as mesh:
         a, b, away = mesh.nodes

@@ -110,6 +110,7 @@ async def test_site_joins_without_a_link_and_follows_the_main_mesh(tmp_path: Pat
             await wait_until(has_no_task, "the site removes the task")
 
 
+@pytest.mark.campaign
 async def test_reports_have_no_values_and_a_refused_site_stops(tmp_path: Path) -> None:
     async with start_site_mesh(tmp_path) as mesh:
         client, site = mesh.client, await mesh.start_site("paris", connections={"till": "sqlite:till.db"})

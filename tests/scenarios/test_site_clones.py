@@ -219,6 +219,7 @@ async def test_the_original_returns_with_a_buffer_after_its_clone_has_delivered(
     assert shop.list_refunds() == [(1, False), (2, True)]
 
 
+@pytest.mark.campaign
 async def test_a_new_computer_and_a_lost_buffer_keep_what_only_the_sink_has(shop: Shop) -> None:
     old, client = await shop.open("appended", "replaced", "mirrored"), shop.mesh.client
     await shop.delete_refund()

@@ -103,6 +103,7 @@ def run_proxy(folder: Path) -> Iterator[int]:
         yield port
 
 
+@pytest.mark.campaign
 async def test_site_fails_over_through_a_proxy_and_survives_a_wrong_start(tmp_path: Path) -> None:
     async with start_site_mesh(tmp_path, ("a", "b", "c")) as mesh:
         await mesh.client.submit_task(build_task("sales", **FOLLOW) | {"sites": {"kind": "shop"}})

@@ -219,7 +219,7 @@ def is_restore_reported(report: SiteTask) -> bool:
 @pytest.mark.parametrize(
     "source", [SALES, {"plugin": "sql", "connection": "till", "schema": "main"}], ids=["one", "all"]
 )
-@pytest.mark.campaign("one")
+@pytest.mark.campaign
 async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[str, Any], tmp_path: Path) -> None:
     site = await shops.open_shop(f"{shops.label}-restored")
     task = await shops.submit("sales", shops.build_sink("{stream}", mode="append"), **INCREMENTAL, source=source)
@@ -335,6 +335,7 @@ async def test_refused_records_are_dead_letters_at_the_site(shops: Shops, postgr
     await shops.mesh.wait_for_report(site.name, task, lambda at: not at.dead_letters)
 
 
+@pytest.mark.campaign
 async def test_a_mirror_follows_through_an_outage_and_a_restore(
     shops: Shops, postgresql_logical: str, tmp_path: Path
 ) -> None:

@@ -255,6 +255,7 @@ def write_changes(records: Any, step: ChangeStep = STEP) -> wire.Write:
     return write(records, SCHEMA, "stock", step)
 
 
+@pytest.mark.campaign
 async def test_changes_reach_only_the_rows_of_the_site(company: Company) -> None:
     victim, stock = await company.add_intruder(), [{"id": 1, "item": PRIVATE}, {"id": 2, "item": PRIVATE}]
     inserts = write_changes([{**row, "_change": "insert"} for row in stock])

@@ -100,6 +100,7 @@ def read_jsonl(folder: Path) -> list[Record]:
     return sorted(map(json.loads, lines), key=lambda row: row["id"])
 
 
+@pytest.mark.campaign
 async def test_sinks_continue_after_runs_without_records(mesh: SiteMesh, redis: str) -> None:
     root, key, source = mesh.main.root, uuid.uuid4().hex, create_table(mesh.sites, "sales")
 

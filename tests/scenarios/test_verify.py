@@ -69,7 +69,7 @@ def find_largest_log(node: Node) -> Path:
 
 
 @pytest.mark.parametrize("region", ["local", "eu"])
-@pytest.mark.campaign("local")
+@pytest.mark.campaign
 async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> None:
     write_rows(tmp_path / "root")
     place = NodeSetup(flags=("--profile", "local", "--region", region))
@@ -183,6 +183,7 @@ async def test_a_node_alone_loses_nothing_while_it_runs(tmp_path: Path) -> None:
         await wait_until(all_there, "it still has every task", 30)
 
 
+@pytest.mark.campaign
 async def test_published_files_are_compared_with_their_manifest(tmp_path: Path) -> None:
     write_rows(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.processes
 ROWS = 2000
 
 
+@pytest.mark.campaign
 async def test_a_queued_run_is_awaited_through_the_death_of_its_steward(tmp_path: Path) -> None:
     """The new steward must finish the scheduled run first, or both runs would collect the same records."""
     async with Mesh(tmp_path) as mesh:

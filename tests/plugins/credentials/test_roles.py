@@ -86,6 +86,7 @@ def read_delta_rows(folder: Path) -> list[dict[str, Any]]:
     return sorted(pa.table(DeltaTable(folder).scan().read_all()).to_pylist(), key=lambda row: row["id"])
 
 
+@pytest.mark.campaign
 def test_a_command_uses_the_identity_of_its_caller(cloud: Cloud, tmp_path: Path) -> None:
     def collect(*words: str, status: int = 0, **variables: str) -> str:
         environment = cloud.build_environment(tmp_path / "home", **variables)

@@ -83,7 +83,7 @@ def open_sink(request: pytest.FixtureRequest, system: str, path: Path) -> dict[s
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
 @pytest.mark.parametrize("system", SYSTEMS)
-@pytest.mark.campaign("csv", "sqlite", "mongodb", "jsonl")
+@pytest.mark.campaign("csv", "sqlite", "mongodb", "jsonl", "mysql")
 async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp_path: Path, system: str) -> None:
     rows = generate_rows(random.Random(system))[550:]
     before = [*rows, *({"id": 2000 + at} | BASE for at in range(len(CHANGES))), {"id": 3000} | BASE]

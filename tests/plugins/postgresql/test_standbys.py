@@ -138,6 +138,7 @@ async def check_load_starts_again(database: ScratchDatabase, position: ChangePos
     assert "the standby with the slot gone" in alerts[0]
 
 
+@pytest.mark.campaign
 async def test_tasks_continue_after_a_failover_unless_they_are_past_the_fork(
     postgresql18_logical: str, tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ async def relay_with_cut(port: int, cuts: list[int]) -> AsyncIterator[int]:
         yield server.sockets[0].getsockname()[1]
 
 
+@pytest.mark.campaign
 async def test_a_copy_outlasts_broken_tunnels(postgresql: str, mariadb: str, sshd: SshTunnel) -> None:
     source, sink, cuts = create_orders(postgresql, 20_000), ScratchDatabase(mariadb), (list[int](), list[int]())
     async with relay_with_cut(sshd.port, cuts[0]) as first, relay_with_cut(sshd.port, cuts[1]) as second:

@@ -131,6 +131,7 @@ def test_a_later_call_goes_on_without_a_table_that_has_lost_its_key(postgresql_l
         run_psql(shop, statement)
 
 
+@pytest.mark.campaign
 def test_a_lake_table_is_refused_stopped_and_loaded_alone(postgresql_logical: str) -> None:
     def read_ids(table: str) -> list[int]:
         return sorted(FORMATS["delta"].read(Path.cwd(), f"lake/{table}")["id"].to_pylist())
@@ -167,6 +168,7 @@ def test_options_that_cannot_work_are_named() -> None:
     assert (refused.returncode, "leave out --set source.plugin" in refused.stderr) == (2, True), refused.stderr
 
 
+@pytest.mark.campaign
 def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> None:
     shop, mirror = create_database(postgresql_logical, SHOP), create_database(postgresql_logical)
     subprocess.run([COMMAND[0], "connections", "add", "shop", shop, "--local"], check=True, capture_output=True)
@@ -203,6 +205,7 @@ def test_a_large_table_does_not_restart_the_load_of_the_others(postgresql_logica
         assert "The first load is done: 703,001 rows" in LOG.read_text()
 
 
+@pytest.mark.campaign
 def test_one_table_is_followed_into_sqlite(postgresql_logical: str) -> None:
     def read_tags() -> list[str]:
         with contextlib.closing(sqlite3.connect("m.db")) as db:
@@ -217,6 +220,7 @@ def test_one_table_is_followed_into_sqlite(postgresql_logical: str) -> None:
     assert run_psql(shop, LEFT) == []
 
 
+@pytest.mark.campaign
 def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str) -> None:
     def read_tags() -> list[str]:
         last = f"SELECT coalesce(max(_sequence), 0) FROM {files} WHERE _change = 'reload'"

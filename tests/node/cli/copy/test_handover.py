@@ -159,6 +159,7 @@ def test_a_table_that_failed_in_an_earlier_command_can_be_added_to_the_task() ->
     assert read_rows("retry-copy.db", "tags") == [(1, 1)]
 
 
+@pytest.mark.campaign
 def test_two_copies_of_one_source_get_two_names() -> None:
     Path("twin.csv").write_text("id\n1\n")
     read_result("twin.csv", "first/")
@@ -169,6 +170,7 @@ def test_two_copies_of_one_source_get_two_names() -> None:
 
 
 @pytest.mark.parametrize("keeps_slot", [True, False])
+@pytest.mark.campaign("False")
 def test_a_task_continues_from_the_log_position(postgresql_logical: str, *, keeps_slot: bool) -> None:
     shop = create_database(postgresql_logical, SHOP)
     mirror = create_database(postgresql_logical, "SELECT 1")

@@ -64,7 +64,7 @@ def test_plain_files_are_not_written_into_a_table(lake_format: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lake_format", FORMATS)
-@pytest.mark.campaign("delta")
+@pytest.mark.campaign
 def test_several_tables_go_into_a_folder_and_back(lake_format: str) -> None:
     odd, lake = "Order Details/é.%20", f"{lake_format}:lake"
     with contextlib.closing(sqlite3.connect("in.db")) as db:
@@ -142,6 +142,7 @@ def test_a_mirror_says_why_it_waits_and_commits_at_ctrl_c(postgresql_logical: st
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_a_node_shows_what_a_task_writes_and_why_it_waits(postgresql_logical: str) -> None:
     shop = create_database(postgresql_logical, LARGE_TABLE + "; CREATE TABLE u AS SELECT 1 id")
     node = RunningNode(Path.cwd(), settings={"network.allow": "127.0.0.1"})

@@ -7,6 +7,8 @@ import sqlite3
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
@@ -54,6 +56,7 @@ def read_rows(url: str) -> list[str]:
     return run_psql(url, "; ".join(f"SELECT '{name}', t::text FROM ONLY {name} t ORDER BY 2" for name in NAMES))
 
 
+@pytest.mark.campaign
 def test_a_group_leaves_what_shards_leave(postgresql: str) -> None:
     shop = create_database(postgresql, KINDS)
     grouped = create_database(postgresql)
@@ -142,6 +145,7 @@ def count_statements(server: str, tables: int) -> list[int]:
     return counts
 
 
+@pytest.mark.campaign
 def test_one_more_small_table_takes_few_statements(postgresql: str) -> None:
     """Fifty more tables are one more group."""
     for few, many in zip(count_statements(postgresql, 10), count_statements(postgresql, 60), strict=True):

@@ -98,7 +98,7 @@ def test_tables_that_refer_to_each_other_are_filled_and_replaced(open_database: 
 
 
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.campaign("mariadb", "sqlite")
+@pytest.mark.campaign
 def test_rows_of_another_table_keep_their_parents(open_database: OpenDatabase, server: str) -> None:
     source = open_database("sqlite")
     sink = open_database(server)
@@ -195,6 +195,7 @@ def test_duckdb_advances_its_sequences(open_database: OpenDatabase) -> None:
     assert query_file(sink, "INSERT INTO t DEFAULT VALUES RETURNING a, b") == [(8, 500)]
 
 
+@pytest.mark.campaign
 def test_a_mirror_fills_cycles_and_partitions_and_advances_sequences(open_database: OpenDatabase) -> None:
     source = open_database("postgresql_logical")
     sink = open_database("postgresql_logical")

@@ -150,6 +150,7 @@ def test_rows_that_the_sink_refuses_are_named_when_following(postgresql_logical:
     run_migration(source, sink, "--give-up")
 
 
+@pytest.mark.campaign
 def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
     source = create_old_club()
     sink = create_sink(postgresql, NEW_CLUB)
@@ -165,6 +166,7 @@ def test_giving_up_restores_a_prepared_sink(postgresql: str) -> None:
     assert dump_database(sink, "--schema-only") == before
 
 
+@pytest.mark.campaign
 def test_a_change_of_the_schema_stops_it_and_giving_up_leaves_nothing(postgresql_logical: str) -> None:
     source = create_database(postgresql_logical, SHOP)
     sink = create_sink(postgresql_logical, "CREATE TABLE others (id int); INSERT INTO others VALUES (1)")

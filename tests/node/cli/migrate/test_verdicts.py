@@ -44,6 +44,7 @@ FORUM_QUERIES = (
 )
 
 
+@pytest.mark.campaign
 def test_a_live_application_is_moved_although_the_command_is_killed(postgresql_logical: str) -> None:
     source = create_database(postgresql_logical, SHOP)
     sink = create_sink(postgresql_logical)
@@ -124,6 +125,7 @@ def test_a_lost_connection_is_retried_and_the_cut_over_awaits_the_validation(pos
 
 
 @pytest.mark.parametrize("is_prepared", [False, pytest.param(True, marks=pytest.mark.campaign)])
+@pytest.mark.campaign
 def test_the_sequence_of_a_column_without_an_index_is_set(postgresql_logical: str, is_prepared: bool) -> None:
     """The mirror leaves that sequence alone, so the cut-over must set it."""
     table = "CREATE TABLE tickets (code text PRIMARY KEY, number serial)"
@@ -137,6 +139,7 @@ def test_the_sequence_of_a_column_without_an_index_is_set(postgresql_logical: st
     assert run_psql(sink, "INSERT INTO tickets VALUES ('switched') RETURNING number") == ["7"]
 
 
+@pytest.mark.campaign
 def test_a_duplicate_key_that_comes_after_the_plan_must_be_accepted(mariadb: str, postgresql: str) -> None:
     source = ScratchDatabase(mariadb)
     source.run("CREATE TABLE notes (id int PRIMARY KEY, body json)", """INSERT INTO notes VALUES (1, '{"a": 2}')""")
@@ -178,6 +181,7 @@ def test_a_large_table_is_loaded_without_staging_and_survives_a_kill(postgresql:
     assert dump_database(sink) == dump_database(source)
 
 
+@pytest.mark.campaign
 def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:
     source = create_database(postgresql, SHOP)
     sink = create_sink(postgresql)
@@ -196,6 +200,7 @@ def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:
     assert dump_database(sink) == dump_database(source)
 
 
+@pytest.mark.campaign
 def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: str) -> None:
     source = ScratchDatabase(mariadb)
     source.run(*FORUM, *FORUM_ROWS)

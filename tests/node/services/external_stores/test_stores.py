@@ -169,6 +169,7 @@ async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
         await poll_in_thread(lambda: not base.read_table(LETTERS))
 
 
+@pytest.mark.campaign
 async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tmp_path: Path) -> None:
     events = ScratchQueue(rabbitmq)
 

@@ -35,7 +35,7 @@ def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
 
 @pytest.mark.parametrize(("name", "more"), [("once", {}), ("often", {"schedule": "every 2s"})])
 @pytest.mark.slow
-@pytest.mark.campaign("often*")
+@pytest.mark.campaign
 async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     node: RunningNode,
     owner: AsyncClient,

@@ -220,7 +220,7 @@ async def test_a_full_copy_has_every_row_once(campaign: Campaign) -> None:
 
 
 @pytest.mark.parametrize("keyed", [True, False], ids=["keyed", "unkeyed"])
-@pytest.mark.campaign("postgresql-unkeyed", "mysql8-keyed", "mariadb-*", "mysql8-unkeyed")
+@pytest.mark.campaign
 async def test_an_incremental_copy_catches_up_with_a_writer(campaign: Campaign, keyed: bool) -> None:
     """A sink without a key keeps old versions too, but each of them only once."""
     for seed in campaign.list_seeds(1 + keyed, share=2):

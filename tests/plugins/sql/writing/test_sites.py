@@ -228,7 +228,9 @@ async def test_runs_change_only_the_rows_of_their_site(db: Warehouse, kind: str,
     [*itertools.product(DIALECTS, ["delete", "soft_delete", "keyless"]), ("firebird", "delete")],
     indirect=["db"],
 )
-@pytest.mark.campaign("duckdb-soft_delete-*", "duckdb-keyless-*", "duckdb-delete-*", "postgresql-soft_delete-*")
+@pytest.mark.campaign(
+    "duckdb-soft_delete-*", "duckdb-keyless-*", "duckdb-delete-*", "postgresql-soft_delete-*", "firebird-*"
+)
 async def test_a_mirror_changes_only_the_rows_of_its_site(db: Warehouse, kind: str, seed: int) -> None:
     rng, models, on_delete = random.Random(seed), dict[str, list[Record]](), kind.replace("keyless", "delete")
     sites = create_sites(db, "upsert", () if kind == "keyless" else ("id",), changes=True, on_delete=on_delete)

@@ -84,6 +84,7 @@ def build_row(key: int, value: int) -> Record:
 
 
 @pytest.mark.parametrize("obstacle", ["reference", "check"])
+@pytest.mark.campaign("mysql8-*")
 async def test_values_are_permuted(db: Warehouse, obstacle: str) -> None:
     """A reference forbids deleting the rows for a moment. The check leaves no spare value."""
     has_child = obstacle == "reference" and db.dialect != "duckdb"  # it cannot update indexed columns of a parent
