@@ -121,7 +121,7 @@ sim-limits: $(VENV)/ready
 sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
 
-chaos: $(VENV)/ready
+chaos: $(VENV)/ready demo-sites
 	CAMPAIGN=1 $(PYTEST) -m campaign
 	CAMPAIGN=1 $(PYTEST) tests/sim/test_simulation.py tests/sim/test_drain.py tests/sim/test_regions.py tests/sim/test_regions_pause.py
 	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \

@@ -277,6 +277,7 @@ def reader(
 @pytest.mark.processes
 @pytest.mark.usefixtures("_packages", "_browser")
 @pytest.mark.parametrize("pages", [[REFERENCE], PAGES], ids=["reference", "guides"])
+@pytest.mark.campaign("guides")
 def test_the_commands_work(pages: list[Path], reader: GuideReader) -> None:
     reader.run_until_success("collect token api > api.token")
     reader.run_until_success("collect submit weather.toml orders.toml sales.toml --wait")

@@ -199,7 +199,7 @@ async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: s
         )
 
 
-@pytest.mark.campaign("azurite", "sshd")
+@pytest.mark.campaign
 async def test_a_bucket_holds_a_history(task: Replication, remote: Place, tmp_path: Path) -> None:
     name, ((option, table),) = uuid.uuid4().hex, remote.tables.items()
     (key,) = table.keys() & {"secret_key", "account_key", "private_key"}

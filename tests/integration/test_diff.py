@@ -239,6 +239,7 @@ async def test_dead_letters_are_named_as_a_cause(task: Replication) -> None:
     assert any("it has 1 dead letter" in note for note in stream.notes), stream
 
 
+@pytest.mark.campaign
 async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replication) -> None:
     await task.change_source(USERS)
     spec: dict[str, Any] = {
@@ -269,6 +270,7 @@ async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replicat
     assert 1000 < len(stream.differences) < 12000
 
 
+@pytest.mark.campaign
 async def test_an_idle_task_catches_up_and_a_paused_one_says_so(task: Replication) -> None:
     await task.change_source(USERS)
     await task.client.run(task.build_spec(schedule="0 0 1 1 *"))

@@ -36,6 +36,7 @@ def test_a_copy_is_compared_without_a_node(tmp_path: Path) -> None:
     assert [run_command("diff"), run_command("diff", "--repair"), run_command("diff")] == [1, 0, 0]
 
 
+@pytest.mark.campaign
 async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: str, tmp_path: Path) -> None:
     shop, mesh = ScratchDatabase(mariadb), Mesh(tmp_path, ["a"])
     shop.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a'), (2, 'b'), (3, NULL)")

@@ -158,6 +158,7 @@ async def test_a_reader_sees_whole_transactions(task: Replication) -> None:
     await check_sums(task, 15)
 
 
+@pytest.mark.campaign
 async def test_updates_that_are_older_than_the_snapshots_of_the_server(tmp_path: Path) -> None:
     (folder := tmp_path / "server").mkdir()
     with run_mongodb(folder, "--setParameter=minSnapshotHistoryWindowInSeconds=2") as server:
@@ -271,6 +272,7 @@ async def test_a_history_has_the_values_of_each_update(task: Replication) -> Non
 # ---- the sink
 
 
+@pytest.mark.campaign
 async def test_a_mirror_in_mongodb_is_exact(task: Replication) -> None:
     source, chance = task.source, random.Random(0)
     create_bank(source)

@@ -187,7 +187,7 @@ async def test_ddl_is_applied_or_leads_to_a_load(task: Replication) -> None:
     assert "table ghost is loaded again, because of the statement RENAME TABLE" in said
 
 
-@pytest.mark.campaign("mysql8")
+@pytest.mark.campaign
 async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> None:
     await task.run_task(
         """CREATE TABLE p (id int PRIMARY KEY, v int); INSERT INTO p VALUES (1, 1), (2, 2), (3, 3);
@@ -221,7 +221,7 @@ async def test_a_dropped_table_says_whether_its_copy_lacks_changes(task: Replica
     assert {at.name: "last changes" in (at.reason or "") for at in changes.tables} == {"read_": False, "unread": True}
 
 
-@pytest.mark.campaign("mysql8")
+@pytest.mark.campaign
 async def test_prepared_transactions_arrive_when_they_commit(task: Replication) -> None:
     task.change_source("CREATE TABLE t (id int PRIMARY KEY, v int)")
     with contextlib.ExitStack() as stack:
@@ -253,6 +253,7 @@ async def test_columns_get_a_wider_type_when_their_values_need_it(server: str, t
         await task.run_task("INSERT INTO t VALUES (3, false, '01:00')")
 
 
+@pytest.mark.campaign("*mysql8*")
 async def test_a_trial_names_each_missing_privilege(task: Replication) -> None:
     user = f"user_{task.source.name}"
     task.change_source(f"CREATE TABLE t (id int PRIMARY KEY); CREATE USER '{user}'@'127.0.0.1'")
@@ -271,7 +272,7 @@ async def test_a_trial_names_each_missing_privilege(task: Replication) -> None:
 
 
 @pytest.mark.parametrize("run_server", [run_mariadb, run_mysql])
-@pytest.mark.campaign("run_mysql")
+@pytest.mark.campaign
 async def test_a_restart_and_a_failover_continue_but_a_new_log_stops(
     run_server: Callable[..., Any], postgresql: str, tmp_path: Path
 ) -> None:

@@ -91,6 +91,7 @@ async def test_a_slot_that_stays_comes_with_the_statements_that_drop_it(task: Re
     assert list_remains(task) == []
 
 
+@pytest.mark.campaign
 async def test_a_move_keeps_the_slot(task: Replication, postgresql_logical: str, tmp_path: Path) -> None:
 
     await task.run_task(TABLES)

@@ -381,6 +381,7 @@ def test_collect_copy_runs_steps_as_the_caller(tmp_path: Path, postgresql: str, 
 # ---- crashes
 
 
+@pytest.mark.campaign
 async def test_steps_and_triggers_survive_the_death_of_their_nodes(tmp_path: Path) -> None:
     """Only b and c have the program. The first kill hits the steps, the second the run that they have triggered."""
     mesh = Mesh(tmp_path)

@@ -362,6 +362,7 @@ async def test_a_copy_does_not_replace_its_own_tables(task: Replication) -> None
     assert task.source.read_table("t") == [{"id": 1, "name": "secret"}]
 
 
+@pytest.mark.campaign
 async def test_a_running_task_gets_the_new_password(tmp_path: Path) -> None:
     """The source and the sink each open further connections while they run."""
 
@@ -484,7 +485,7 @@ async def test_transforms_apply_to_deletes_and_to_rows_that_leave_a_filter(task:
 @pytest.mark.parametrize(
     ("on_delete", "alive"), [("keep", "_change <> 'delete'"), ("soft_delete", "_deleted_at IS NULL")]
 )
-@pytest.mark.campaign("keep-*")
+@pytest.mark.campaign
 async def test_deleted_rows_can_stay(task: Replication, on_delete: str, alive: str) -> None:
     chance, query = random.Random(on_delete), "SELECT id, balance, photo FROM accounts"
     await task.run_task(BANK, {"tables": ["accounts"]}, sink={**task.build_spec()["sink"], "on_delete": on_delete})
@@ -511,6 +512,7 @@ async def test_a_history_has_every_change_in_order(task: Replication) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.campaign
 async def test_an_sql_history_takes_a_large_transaction(task: Replication) -> None:
     sink = {"plugin": "sql", "url": task.sink.url, "table": "{stream}", "mode": "append"}
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (LIKE t INCLUDING ALL)", sink=sink)

@@ -240,7 +240,7 @@ class Migrations:
 
 
 @pytest.mark.parametrize("server_name", ["postgresql_logical", "mariadb"])
-@pytest.mark.campaign("postgresql_logical")
+@pytest.mark.campaign
 async def test_a_running_task_follows_generated_migrations(task: Follower) -> None:
     chance = random.Random(3)
     tables = [Migrations(f"t{number}", task.system, chance) for number in range(5)]

@@ -277,6 +277,7 @@ async def test_sqlite_never_blocks_its_writers(journal: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("standalone", [False, True])
+@pytest.mark.campaign
 async def test_mongodb_reads_at_one_cluster_time(standalone: bool, tmp_path: Path) -> None:
     (tmp_path / "db").mkdir()
     with run_mongodb(tmp_path / "db", standalone=standalone) as url, pymongo.MongoClient[Any](url) as client:
@@ -345,6 +346,7 @@ async def test_postgresql_notices_what_a_snapshot_does_not_cover(postgresql: str
         await reader.close()
 
 
+@pytest.mark.campaign
 async def test_an_incremental_task_restarts_with_all_its_streams(postgresql: str, tmp_path: Path) -> None:
     """The stream with a cursor is stored once, and a table is published after the one that it refers to."""
     target = ScratchDatabase(postgresql)

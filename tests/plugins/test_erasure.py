@@ -141,6 +141,7 @@ async def test_a_part_that_was_taken_away_does_not_stop_an_erasure(tmp_path: Pat
     assert await stored.erase("who", "zoë") == 2
 
 
+@pytest.mark.campaign("*azurite*")
 async def test_records_are_erased_from_a_bucket(remote: Place) -> None:
     stored = SinkUnderTest(JsonlSink, path=f"{remote.base}/out/one.jsonl", **remote.options)
     await stored.check_erasure(lambda: READERS[JsonlSink](remote.read_files("out")["one.jsonl"]))

@@ -68,6 +68,7 @@ async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
+@pytest.mark.campaign
 async def test_a_drain_request_survives_its_receiver_and_a_restart(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes

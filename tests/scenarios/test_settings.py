@@ -20,6 +20,7 @@ async def change_settings(client: AsyncClient, changes: dict[str, Any]) -> None:
     await client.request("PATCH", "/v1/config", SettingRevision, body=encode({"changes": changes}))
 
 
+@pytest.mark.campaign
 async def test_settings_from_both_sides_of_a_cut_merge(tmp_path: Path) -> None:
     async with (
         NetMesh(tmp_path, "abc") as mesh,

@@ -455,6 +455,7 @@ async def test_a_table_that_the_main_mesh_refuses_stops_alone(shops: Shops, post
     await shops.mesh.wait_for_report("lyon", task, lambda at: not at.error)
 
 
+@pytest.mark.campaign
 async def test_a_table_that_a_history_refuses_stops_alone(shops: Shops, postgresql_logical: str) -> None:
     till = ScratchDatabase(postgresql_logical)
     warehouse = ScratchDatabase(postgresql_logical)
@@ -494,6 +495,7 @@ async def test_a_table_that_a_history_refuses_stops_alone(shops: Shops, postgres
     await mesh.wait_for_report("nice", task, lambda at: not at.error)
 
 
+@pytest.mark.campaign
 async def test_a_reload_fills_a_gap_and_confirms_no_rename(shops: Shops, postgresql_logical: str) -> None:
     till = ScratchDatabase(postgresql_logical)
     mesh = shops.mesh

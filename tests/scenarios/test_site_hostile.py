@@ -370,6 +370,7 @@ async def test_a_site_changes_no_schema(company: Company) -> None:
     await company.check_honest_site()
 
 
+@pytest.mark.campaign
 async def test_a_site_only_widens_types_that_the_task_leaves_open(company: Company) -> None:
     def describe_types() -> set[tuple[str, str]]:
         return {(at["relname"], at["format_type"]) for at in company.describe_tables() if at["attname"] == "id"}
@@ -433,6 +434,7 @@ async def test_malformed_data_is_refused(company: Company) -> None:
     await company.check_honest_site()
 
 
+@pytest.mark.campaign
 async def test_absurd_values_do_not_stop_the_worker(company: Company) -> None:
     numbers = Schema((Field("id", INT64), Field("item", Type("decimal"))))
     for name, batch in {
@@ -452,6 +454,7 @@ async def test_absurd_values_do_not_stop_the_worker(company: Company) -> None:
     await company.check_honest_site()
 
 
+@pytest.mark.campaign
 async def test_floods_do_not_stop_the_others(company: Company) -> None:
     site, other, codes = await company.add_intruder(), await company.add_intruder(), set[str]()
 

@@ -150,6 +150,7 @@ async def test_an_empty_table_of_a_site_gets_a_table_in_the_sink(mesh: SiteMesh)
     assert read_sqlite(file) == []
 
 
+@pytest.mark.campaign
 async def test_a_range_without_gaps_is_published(mesh: SiteMesh) -> None:
     site, file = mesh.sites[0], mesh.main.root / "range.db"
     source, rows = create_table([site], "ranges"), insert_rows(site, "ranges")

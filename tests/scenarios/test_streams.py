@@ -160,6 +160,7 @@ async def test_a_schema_is_kept_up_to_date_in_postgresql(tmp_path: Path, postgre
         assert postgres.fetch_rows(query.format("copy")) == postgres.fetch_rows(query.format("public"))
 
 
+@pytest.mark.campaign
 async def test_each_collection_of_a_database_is_a_stream(tmp_path: Path, mongodb: str) -> None:
     source, copy = (f"{mongodb}/{name}_{tmp_path.name[-8:]}?directConnection=true" for name in ("shop", "copy"))
     spec = {

@@ -221,6 +221,7 @@ def test_a_connection_uses_the_identity_of_the_host(node: Node) -> None:
     assert node.cloud.take_roles() == {"host"}
 
 
+@pytest.mark.campaign
 def test_a_run_outlasts_its_keys(node: Node) -> None:
     node.add_bucket(node.owner, "brief", "brief", AWS)
     node.cloud.take_requests()

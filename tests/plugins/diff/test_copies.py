@@ -100,6 +100,7 @@ async def test_a_repair_never_overwrites_a_newer_row(request: pytest.FixtureRequ
 
 @pytest.mark.parametrize("plugin", ["parquet", "csv", "jsonl"])
 @pytest.mark.parametrize("place", ["folder", "file", *PLACES])
+@pytest.mark.campaign("*azurite*")
 async def test_only_published_files_count(
     request: pytest.FixtureRequest, folder: Path, plugin: str, place: str
 ) -> None:

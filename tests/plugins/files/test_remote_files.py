@@ -84,6 +84,7 @@ async def collect_records(kind: Any, web_of: FakeApi | None = None, request: Any
         await source.shutdown()
 
 
+@pytest.mark.campaign("*azurite*")
 async def test_a_pattern_selects_the_objects_to_read(remote: Place) -> None:
     remote.put("sales/2024/a.csv", CSV)
     remote.put("sales/2024/b ü.csv.gz", gzip.compress(b"id,town\n-1,Ulm\n"))
@@ -181,6 +182,7 @@ def make_bucket_target(remote: Place, base: Path) -> Callable[[str], SinkTarget]
     return target
 
 
+@pytest.mark.campaign("*azurite*")
 async def test_a_sink_in_a_bucket_meets_the_contract(remote: Place, tmp_path: Path) -> None:
     await check_sink(JsonlSink, make_bucket_target(remote, tmp_path), seeds=3 if isinstance(remote, Files) else 1)
 

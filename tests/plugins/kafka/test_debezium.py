@@ -149,6 +149,7 @@ def test_the_changes_of_mysql_become_events_too(mariadb: str, kafka: str) -> Non
     assert (tombstone.key, tombstone.value) == (messages[0].key, None)
 
 
+@pytest.mark.campaign
 def test_a_masked_primary_key_must_be_named_as_the_key(postgresql_logical: str, postgresql: str, kafka: str) -> None:
     """The load of a table with a key overlaps with its changes, which only events with a key can bear."""
     setup = "CREATE TABLE cards (number text PRIMARY KEY, uses int)"
@@ -260,6 +261,7 @@ def test_a_mirror_is_right_or_says_so_whatever_happens_to_its_topic(kafka: str) 
     assert "the oldest messages" in copy(*arguments, "--full-refresh", "--yes")
 
 
+@pytest.mark.campaign
 def test_a_call_with_follow_continues_one_without_and_the_reverse(kafka: str, postgresql: str, shop: str) -> None:
     messages = RECORDED["shop.public.pairs"]
     topic = ScratchTopic(kafka, 2)

@@ -40,6 +40,7 @@ async def read_table(lake: Lake, **options: Any) -> list[Any]:
 
 @pytest.mark.parametrize("server", ["s3", "azurite"])
 @pytest.mark.slow
+@pytest.mark.campaign("*azurite*")
 async def test_a_table_in_a_remote_store(lake: Lake, request: pytest.FixtureRequest, server: str) -> None:
     place = (Files if server == "s3" else Container)(request.getfixturevalue(server))
     location = {"path": f"{place.base}/a table", **msgspec.to_builtins(place.options)}

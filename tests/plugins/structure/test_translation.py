@@ -142,6 +142,7 @@ async def prepare_move(server: str | Path, postgresql: str, script: str) -> tupl
 
 
 @pytest.mark.parametrize("server", ["mariadb", "mysql8"])
+@pytest.mark.campaign("*mysql8*")
 async def test_mysql_tables_behave_as_before(server: str, postgresql: str, request: pytest.FixtureRequest) -> None:
     move, sink = await prepare_move(request.getfixturevalue(server), postgresql, MYSQL)
     plan = await move.make_plan()

@@ -239,6 +239,7 @@ async def test_an_isolated_tenant_gets_no_browser(shop: Shop) -> None:
 
 @NEEDS_BROWSER
 @pytest.mark.slow
+@pytest.mark.campaign
 async def test_scripts_run_within_the_session_and_the_rate_limit(shop: Shop) -> None:
     def expire_once(request: web.Request) -> None:
         if request.path == "/api/stock/2" and shop.logins == 1:
@@ -445,6 +446,7 @@ async def test_a_cookie_from_a_script_reaches_all_requests(shop: Shop) -> None:
 
 @NEEDS_BROWSER
 @pytest.mark.slow
+@pytest.mark.campaign
 async def test_an_application_with_a_token_logs_in_again(shop: Shop) -> None:
     application = """<body><script>
     const show = html => document.body.innerHTML = html;

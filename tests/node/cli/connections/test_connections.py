@@ -58,6 +58,7 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
         assert sorted(pq.read_table(lake / "orders")["id"].to_pylist()) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.campaign
 def test_of_two_local_meshes_the_one_that_is_asked_decides(
     postgresql: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -151,6 +151,7 @@ def test_a_task_file_runs_with_its_sinks_and_secrets(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.root
+@pytest.mark.campaign
 def test_a_full_disk_leaves_the_sink_as_it_was() -> None:
     Path("small").mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", "small"], check=False).returncode:

@@ -32,6 +32,7 @@ def _create_shop(_home: None) -> None:
 
 
 @pytest.mark.parametrize("file_format", ["parquet", "csv", "jsonl", "delta", "iceberg"])
+@pytest.mark.campaign("csv", "jsonl", "iceberg")
 def test_a_folder_of_tables_is_read_back(file_format: str) -> None:
     read_result("shop.db", "lake/", "--format", file_format)
     for part in Path("lake/orders").glob(f"*.{file_format}"):

@@ -117,6 +117,7 @@ def test_a_lake_mirror_asks_before_it_drops_the_rows_of_others(postgresql_logica
     assert (refused.returncode, "somebody else" in refused.stderr, read_tags()) == (2, True, [1, 2, 78])
 
 
+@pytest.mark.campaign
 def test_a_later_call_goes_on_without_a_table_that_has_lost_its_key(postgresql_logical: str) -> None:
     shop = create_database(postgresql_logical, SHOP)
     mirror = create_database(postgresql_logical)
@@ -243,6 +244,7 @@ def read_ids(table: str) -> list[int]:
         return [row[0] for row in db.execute(f"SELECT n FROM {table} ORDER BY n")]
 
 
+@pytest.mark.campaign
 def test_mariadb_is_followed_and_continues_after_sigterm(mariadb: str) -> None:
     shop = ScratchDatabase(mariadb)
     shop.run("CREATE TABLE a (n int PRIMARY KEY)", "CREATE TABLE b LIKE a", "INSERT INTO a VALUES (1), (2)")

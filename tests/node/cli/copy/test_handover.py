@@ -142,6 +142,7 @@ def test_the_steps_start_a_node_and_allow_both_hosts_in_one_line() -> None:
     assert re.findall(r"allow = (.*)", steps) == ['["10.0.0.1", "10.0.0.2"]']
 
 
+@pytest.mark.campaign
 def test_a_table_that_failed_in_an_earlier_command_can_be_added_to_the_task() -> None:
     change_shop("retry.db", "CREATE TABLE tags (id INTEGER PRIMARY KEY, version); INSERT INTO tags VALUES (1, 1)")
     for table in ("orders", "users"):

@@ -37,6 +37,7 @@ def run_diff(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_a_file_goes_into_a_table_and_back() -> None:
     Path("a.csv").write_text(text := "id,name\n1,a\n2,b\n")
     for arguments in (("a.csv", "delta:table"), ("a.csv", "table/"), ("table", "b.csv")):
@@ -133,6 +134,7 @@ def update_until_waiting(shop: str, is_waiting: Callable[[], bool]) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_a_mirror_says_why_it_waits_and_commits_at_ctrl_c(postgresql_logical: str) -> None:
     shop = create_database(postgresql_logical, LARGE_TABLE)
     with follow_source(shop, "delta:mirror", "--table", "t", "--set", "sink.rewrite_gb_per_day=0.01"):

@@ -80,6 +80,7 @@ def test_a_group_leaves_what_shards_leave(postgresql: str) -> None:
     assert run_psql(grouped, "TABLE parent") == ["5"]
 
 
+@pytest.mark.campaign
 def test_a_group_masks_and_filters_rows_and_holds_back_new_columns(postgresql: str) -> None:
     create = "CREATE TABLE t{} AS SELECT n, n || '@example.org' AS email FROM generate_series(1, 9) n"
     shop = create_database(postgresql, "; ".join(map(create.format, range(6))))

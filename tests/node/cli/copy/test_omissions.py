@@ -180,6 +180,7 @@ def test_a_composite_type_with_other_fields_is_named(postgresql: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["mysql8", "mariadb"])
+@pytest.mark.campaign("*mysql8*")
 def test_objects_that_mysql_hides_are_said_to_be_unlisted(system: str, request: pytest.FixtureRequest) -> None:
     shop = ScratchDatabase(request.getfixturevalue(system))
     database = shop.url.rpartition("/")[2]
@@ -214,7 +215,7 @@ def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "files", "delta", "mongodb", "clickhouse", "sqlalchemy"])
-@pytest.mark.campaign("clickhouse")
+@pytest.mark.campaign("clickhouse", "files", "delta", "sqlalchemy")
 def test_the_copy_of_a_dropped_table_is_named(kind: str, request: pytest.FixtureRequest) -> None:
     sink = locate_sink(kind, request)
     shop = create_shop("sqlite", request, [f'CREATE TABLE "{name}" AS SELECT 1 AS id' for name in ("kept", "o/ld")])

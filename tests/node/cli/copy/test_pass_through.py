@@ -142,6 +142,7 @@ def test_the_last_row_of_a_repeated_key_wins(postgresql: str) -> None:
     assert select_rows(sink, "id, note") == select_rows(source, "id, note", "id % 2 = 0")
 
 
+@pytest.mark.campaign
 def test_incremental_upserts_pass_through(postgresql: str) -> None:
     source = create_database(postgresql, SMALL)
     sink = create_database(postgresql)
@@ -152,6 +153,7 @@ def test_incremental_upserts_pass_through(postgresql: str) -> None:
         run_psql(source, "UPDATE t SET amount = amount + 5000, note = NULL WHERE id % 3 = 0")
 
 
+@pytest.mark.campaign
 def test_each_edit_of_the_copy_is_noticed_before_it_is_replaced(postgresql: str) -> None:
     columns = "id int PRIMARY KEY, a int, b int, note text, amount numeric, body bytea"
     source = create_database(postgresql, f"CREATE TABLE t ({columns})")

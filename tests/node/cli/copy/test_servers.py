@@ -165,6 +165,7 @@ def test_a_failed_copy_leaves_no_staged_rows_and_no_new_file(postgresql: str) ->
     assert run_psql(reports, "SELECT id FROM t") == ["2"]
 
 
+@pytest.mark.campaign
 def test_the_state_tables_have_their_own_schema_if_the_user_may_create_it(postgresql: str) -> None:
     user = f"loader{uuid.uuid4().hex[:8]}"
     reports = create_database(
@@ -205,7 +206,7 @@ def test_a_deleted_row_is_not_marked_in_the_tables_that_inherit(postgresql: str)
 
 
 @pytest.mark.parametrize("selection", [(), ("-t", "parent", "-t", "child")], ids=["all", "named"])
-@pytest.mark.campaign("named")
+@pytest.mark.campaign
 def test_prepared_tables_that_inherit_are_filled_again_and_compared(postgresql: str, selection: tuple[str]) -> None:
     shop = create_database(postgresql, f"{INHERITANCE}; {FAMILY}")
     reports = create_database(postgresql, INHERITANCE)

@@ -143,6 +143,7 @@ def test_a_publication_must_have_whole_tables(postgresql_logical: str) -> None:
     assert sorted(list_problems(report)) == ["publication:a", "publication:b"]
 
 
+@pytest.mark.campaign
 def test_rows_that_the_sink_refuses_are_named_when_following(postgresql_logical: str) -> None:
     source = create_database(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     sink = create_sink(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 2))")

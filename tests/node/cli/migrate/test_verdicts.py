@@ -124,7 +124,7 @@ def test_a_lost_connection_is_retried_and_the_cut_over_awaits_the_validation(pos
     require_no_traces(source)
 
 
-@pytest.mark.parametrize("is_prepared", [False, pytest.param(True, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("is_prepared", [False, True])
 @pytest.mark.campaign
 def test_the_sequence_of_a_column_without_an_index_is_set(postgresql_logical: str, is_prepared: bool) -> None:
     """The mirror leaves that sequence alone, so the cut-over must set it."""
@@ -227,7 +227,7 @@ def test_a_live_mariadb_is_moved_into_prepared_tables(mariadb: str, postgresql: 
 
 
 @pytest.mark.parametrize("follows", [False, True])
-@pytest.mark.campaign("True")
+@pytest.mark.campaign
 def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str, follows: bool) -> None:
     source = ScratchDatabase(mariadb)
     source.run(*FORUM, *FORUM_ROWS)

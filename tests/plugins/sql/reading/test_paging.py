@@ -121,6 +121,7 @@ async def test_postgresql_reads_a_shard_without_statistics_about_once(
         ("a binary(16), b int", "unhex(md5(n)), 0", "a"),
     ],
 )
+@pytest.mark.campaign("*mysql8*")
 async def test_mysql_reads_each_row_about_once(
     request: pytest.FixtureRequest,
     server: str,

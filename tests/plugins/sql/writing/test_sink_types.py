@@ -294,6 +294,7 @@ async def test_a_repeated_key_is_never_dropped_silently(db: Loader) -> None:
 
 
 @pytest.mark.parametrize("mode", ["replace", "upsert", "append"])
+@pytest.mark.campaign("*mysql8*")
 async def test_columns_are_added_and_widened_and_other_changes_need_a_new_start(db: Loader, mode: str) -> None:
     await db.load([], build_schema(("id",), id="int32", rate="decimal(10,2)", zip="int32"), mode)
     db.run_sql("CREATE INDEX mine ON t (rate)")

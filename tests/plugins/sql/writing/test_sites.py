@@ -262,7 +262,7 @@ async def test_a_mirror_changes_only_the_rows_of_its_site(db: Warehouse, kind: s
 
 
 @pytest.mark.parametrize("changes", [False, True])
-@pytest.mark.campaign("duckdb-False")
+@pytest.mark.campaign("*duckdb*", "*firebird*")
 async def test_only_the_site_that_has_lost_rows_is_told(db: Warehouse, changes: bool) -> None:
     a, b = (Site(db, name, "upsert", ("id",), changes=changes, on_delete="delete") for name in "ab")
     for site in (a, b):
@@ -311,7 +311,7 @@ async def test_an_error_quotes_no_row_of_another_site(db: Warehouse) -> None:
 
 
 @pytest.mark.parametrize("mode", ["replace", "upsert"])
-@pytest.mark.campaign("duckdb-replace")
+@pytest.mark.campaign("*duckdb*", "*firebird*")
 async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mode: str) -> None:
     sites = [Site(db, name, mode, ("id",) * (mode == "upsert")) for name in ("007", "7", "2026-01-01")]
     for site in (*sites, sites[1]):
@@ -323,6 +323,7 @@ async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mo
 
 
 @only_sql
+@pytest.mark.campaign("*duckdb*")
 async def test_staged_rows_follow_a_table_that_another_site_widens(db: Warehouse) -> None:
     a, b = (Site(db, name, "replace", ("id",)) for name in "ab")
     b.fields = [
@@ -358,6 +359,7 @@ async def test_a_new_table_within_a_large_transaction(db: Warehouse) -> None:
     assert db.select_rows() == {("a", 1, 1): 1}
 
 
+@pytest.mark.campaign("*duckdb*")
 async def test_a_site_cannot_reach_other_tables(db: Warehouse) -> None:
     db.run("CREATE TABLE payroll (id int)")
     await Site(db, "a", "replace", task="other").deliver([{"id": 1, "v": 1}], replaces=True)
@@ -404,6 +406,7 @@ async def test_a_site_cannot_change_the_key_or_narrow_a_column(db: Warehouse, mo
 
 @only_sql
 @pytest.mark.parametrize("mode", ["append", "upsert"])
+@pytest.mark.campaign("*duckdb*")
 async def test_a_unique_key_without_the_site_overwrites_nothing(db: Warehouse, mode: str) -> None:
     db.run("CREATE TABLE t (id int PRIMARY KEY, v bigint, _site varchar(63))")
     a, b = (Site(db, name, mode, ("id",)) for name in "ab")

@@ -107,6 +107,7 @@ def route(sink: Session, shared: dict[Any, Any], tmp_path: Path) -> Iterator[Rou
         yield made
 
 
+@pytest.mark.campaign("*duckdb*")
 async def test_each_run_replaces_the_rows_once_and_a_late_run_changes_nothing(route: Route) -> None:
     for run in ("1-run", "3-run"):
         route.fill_tables()
@@ -154,6 +155,7 @@ async def test_a_table_that_needs_a_closer_look_is_left_to_its_shards(route: Rou
     assert route.read_sink() == [*before[:3], *route.read_source(TABLES[3:])]
 
 
+@pytest.mark.campaign("*duckdb*")
 async def test_the_tables_of_another_task_stay(route: Route) -> None:
     await route.plan_run("1-run")
     before = route.read_sink()

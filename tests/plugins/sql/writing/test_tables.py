@@ -107,6 +107,7 @@ def make_rows(*ids: int, **fields: Any) -> list[Record]:
 
 
 @pytest.mark.parametrize("mode", [*MODES, "new generation"])
+@pytest.mark.campaign("*mysql8*")
 async def test_rows_that_break_a_constraint_become_dead_letters(db: Warehouse, mode: str) -> None:
     """The oracle is a twin table, into which the same rows are inserted one by one."""
     definition = (
@@ -147,6 +148,7 @@ async def test_rows_that_break_a_constraint_become_dead_letters(db: Warehouse, m
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.campaign("*mysql8*")
 async def test_a_unique_index_on_an_expression_refuses_rows(db: Warehouse, mode: str) -> None:
     part = "mail(1)" if db.server == "mariadb" else "(substr(mail, 1, 1))"
     db.execute_script(f"CREATE TABLE t (id int PRIMARY KEY, mail varchar(9)); CREATE UNIQUE INDEX u ON t ({part})")
@@ -170,6 +172,7 @@ def create_trigger(db: Warehouse, code: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["upsert", "append"])
+@pytest.mark.campaign("*mysql8*")
 async def test_a_row_that_a_trigger_refuses_becomes_a_dead_letter(db: Warehouse, mode: str) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int)")
     refusal = {
@@ -204,6 +207,7 @@ async def test_a_system_versioned_table_is_replaced(mariadb: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.campaign("*mysql8*")
 async def test_a_row_may_refer_to_a_later_row(db: Warehouse, mode: str) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id))")
     report = await db.load_batches(make_rows(1, boss=3) + make_rows(2, boss=1) + make_rows(3), **MODES[mode])
@@ -257,6 +261,7 @@ async def test_a_column_of_the_user_keeps_its_type(
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.campaign("*mysql8*")
 async def test_generated_columns_identities_and_defaults(db: Warehouse, mode: str) -> None:
     serial = {"postgresql": "serial PRIMARY KEY", "sqlite": "INTEGER PRIMARY KEY"}
     db.execute_script(
@@ -294,6 +299,7 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
 
 @pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
+@pytest.mark.campaign("*mysql8*")
 async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[str, Any]) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int)")
     await db.load_batches(make_rows(1, 2, 3, v=1), **options)
@@ -330,6 +336,7 @@ async def test_related_tables_are_replaced_together(db: Warehouse) -> None:
 
 
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
+@pytest.mark.campaign("*mysql8*")
 async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options: dict[str, Any]) -> None:
     await db.load_batches({"a": make_rows(1), "b": make_rows(1)}, table="{stream}", **options)
     await db.load_batches({"a": make_rows(2)}, table="{stream}", **options)
