@@ -125,10 +125,10 @@ def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
 def _has_text_keys(field: Field | None, target: Type) -> bool:
     """Check whether two spellings in a key field are two keys, although a column of this type makes them one value.
 
-    A CSV file has no types, so it can only write a time, a boolean or a UUID as text: its key is that value. Its
-    numbers are text keys, because they may be codes, such as the versions 1.1 and 1.10.
+    If a CSV column was recognised as times or booleans, its keys are those values. Its numbers are text keys, because
+    they may be codes, such as the versions 1.1 and 1.10.
     """
-    if field is not None and field.null_texts:
+    if field is not None and field.null_texts and field.type.kind != "text":
         return target.kind in ("decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES)
     return (field is None or field.type.kind == "text") and target.kind not in ("text", "json")
 

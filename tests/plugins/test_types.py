@@ -210,6 +210,14 @@ def build_csv_batch(inferred: str, *texts: str) -> Batch:
     return Batch("", Columns(pa.table({"a": texts})), 0, 1, schema=schema)
 
 
+@pytest.mark.parametrize(("kind", "text"), [("boolean", "t"), ("uuid", "0000000A-0000-1000-8000-000000000001")])
+def test_a_respelled_key_in_a_text_column_of_a_csv_file_is_counted(kind: str, text: str) -> None:
+    table = Destination(build_schema(a=kind), key=["a"], fixed=["a"])
+    assert table.evolution.cast_table(build_csv_batch("text", text)) is None
+    table.evolution.convert_batch(build_csv_batch("text", text))
+    assert [count for _, _, count in table.changed_values] == [1]
+
+
 def test_a_wider_scale_of_a_text_key_is_reported_once() -> None:
     table = Destination(build_schema(a="decimal(18,1)"), key=["a"])
     for text, warnings in (("1.1", 0), ("2.25", 1), ("1.10", 1)):
@@ -234,8 +242,6 @@ def test_a_csv_key_is_not_respelled_by_an_integer_column(inferred: str, text: st
         ("date", "date", "2024-01-01"),
         ("datetime", "datetime", "2024-01-01 10:00:00"),
         ("timestamp", "timestamp", "2024-01-01T10:00:00.000+01:00"),
-        ("text", "boolean", "t"),
-        ("text", "uuid", "0000000A-0000-1000-8000-000000000001"),
     ],
 )
 def test_an_ordinary_csv_key_stays_in_arrow_and_is_not_reported(inferred: str, kind: str, text: str) -> None:
