@@ -328,7 +328,6 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         A slot of an earlier attempt or generation is used again, so that a node that was frozen cannot drop it.
         """
         if not await self._slot.has_publication(db):
-            await self._slot.drop(db)
             await self._slot.create_publication(db)
         else:
             await self._slot.renew_options(db)  # the server may have been upgraded

@@ -85,8 +85,18 @@ class ReplicationSlot:
         return bool(await db.fetch_rows(_PUBLICATION, self.publication))
 
     async def create_publication(self, db: Database) -> None:
+        """Create the missing publication, and drop a slot that is older, because that could not decode with it.
+
+        A node that was frozen may arrive here after its successor has created both. They stay then.
+        """
+        await self.take_over(db)
+        await db.execute(_DROP_UNPUBLISHED_SLOT, self.name, self.publication)
         options = _format_options(await _read_version(db))
-        await db.execute(f"CREATE PUBLICATION {db.quote_name(self.publication)} WITH ({options})")
+        try:
+            await db.execute(f"CREATE PUBLICATION {db.quote_name(self.publication)} WITH ({options})")
+        except Permanent:
+            if not await self.has_publication(db):
+                raise
 
     async def update_publication(self, db: Database, tables: Sequence[CatalogTable]) -> dict[str, str]:
         """Publish exactly those of the tables that can be followed. Returns the others that are missing, with why."""
@@ -166,7 +176,7 @@ class ReplicationSlot:
                     await db.execute(f"SELECT pg_terminate_backend({reader})")
                 await asyncio.sleep(POLL_SECONDS)
             elif status == "lost":
-                await db.execute(f"SELECT pg_drop_replication_slot({PLACEHOLDER})", self.name)
+                await db.execute(_DROP_LOST_SLOT, self.name)
             else:
                 return int(confirmed)
         raise Retryable(f"{db.label}: another session is reading the replication slot {self.name}", code="busy")
@@ -174,7 +184,7 @@ class ReplicationSlot:
     async def drop(self, db: Database) -> None:
         """Drop the slot and the task's own publication, if they exist."""
         if await self.take_over(db) is not None:
-            await db.execute(f"SELECT pg_drop_replication_slot({PLACEHOLDER})", self.name)
+            await db.execute(_DROP_SLOT, self.name)
         if self.owns_publication:
             await db.execute(f"DROP PUBLICATION IF EXISTS {db.quote_name(self.publication)}")
 
@@ -214,6 +224,12 @@ _CHANGED_BY = f"SELECT {PUBLICATION_CHANGED_BY} FROM pg_publication WHERE pubnam
 _OTHER_MEMBERS = f"""
 SELECT prrelid::regclass::text FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
 WHERE pubname = {PLACEHOLDER}::text AND prrelid <> ALL({PLACEHOLDER}::oid[])"""
+_DROP_SLOT = f"""
+SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+WHERE slot_name = {PLACEHOLDER}::text AND database = current_database() AND plugin = 'pgoutput'"""
+# The server checks these conditions, because what a node has read may be outdated when its next statement arrives.
+_DROP_LOST_SLOT = f"{_DROP_SLOT} AND wal_status = 'lost'"
+_DROP_UNPUBLISHED_SLOT = f"{_DROP_SLOT} AND NOT EXISTS (SELECT FROM pg_publication WHERE pubname = {PLACEHOLDER}::text)"
 _SLOT = f"""
 SELECT confirmed_flush_lsn - '0/0', wal_status, active_pid,
        pg_is_in_recovery() AND to_jsonb(slot) ->> 'synced' = 'true'

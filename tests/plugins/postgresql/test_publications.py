@@ -101,6 +101,26 @@ async def test_an_unsafe_table_is_refused_and_the_remedy_works(request: pytest.F
             write_rows(base, 20)
 
 
+async def test_a_late_creation_keeps_the_slot_and_the_publication_of_a_successor(
+    request: pytest.FixtureRequest, server: str
+) -> None:
+    """A node finds no publication, is frozen, and goes on after another node has taken its task."""
+    base = ScratchDatabase(request.getfixturevalue(server))
+    base.run("CREATE TABLE t (id int PRIMARY KEY)")
+    slots = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
+    async with open_source(base, []) as source:
+        await publish_table(source)
+        slot = source._slot
+        base.run(f"SELECT pg_create_logical_replication_slot('{slot.name}', 'pgoutput')")
+        async with source.borrow_connection() as db:
+            await slot.create_publication(db)
+            assert base.fetch_rows("SELECT tablename FROM pg_publication_tables") == [{"tablename": "t"}]
+            assert base.fetch_rows(slots) == [{"slot_name": slot.name}]
+            base.run(f"DROP PUBLICATION {slot.publication}")
+            await slot.create_publication(db)
+            assert base.fetch_rows(slots) == []
+
+
 async def test_a_table_that_becomes_unsafe_leaves_an_idle_publication(
     request: pytest.FixtureRequest, server: str
 ) -> None:
