@@ -3,22 +3,30 @@
 import contextlib
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import msgspec
+
+from collect_node.plugin import Columns, Field, JsonText
+from collect_node.plugin.exact_json import from_json
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
 """The reason with which a source or sink counts such a value as changed."""
 _SPACES = (b" ", b"\t", b"\r", b"\n")
 
 
-class _DuplicateKey(Exception):
-    pass
+class DuplicateKey(ValueError):
+    def __init__(self) -> None:
+        super().__init__("a JSON object repeats a key, and would lose a value; correct it, or read it as text")
 
 
 def _require_unique_keys(pairs: list[tuple[str, object]]) -> None:
     if len(dict(pairs)) < len(pairs):
-        raise _DuplicateKey
+        raise DuplicateKey
 
 
 _DECODER = json.JSONDecoder(object_pairs_hook=_require_unique_keys, parse_int=len, parse_float=len, strict=False)
@@ -42,7 +50,7 @@ def has_duplicate_keys(text: str) -> bool:
     """Check the objects of a JSON text at all levels. Keys are compared without their escapes."""
     try:
         _DECODER.decode(text)
-    except (_DuplicateKey, RecursionError):  # what is too deep to check is not proven
+    except (DuplicateKey, RecursionError):  # what is too deep to check is not proven
         return True
     except ValueError:  # the sink refuses it
         pass
@@ -67,6 +75,48 @@ def has_all_members(values: Sequence[object], text: bytes) -> bool:
     return False
 
 
+def has_lost_member(value: object, text: bytes) -> bool:
+    """Check whether a value lacks a member of the JSON from which it was decoded, because a later one has its key."""
+    return not has_all_members([value], text) and has_duplicate_keys(text.decode("utf-8-sig", "replace"))
+
+
+def parse_unique_json(text: str | bytes) -> Any:
+    """Do what `from_json` does, but raise DuplicateKey rather than lose a value."""
+    data = text.encode() if isinstance(text, str) else text
+    value = from_json(data)
+    if has_lost_member(value, data):
+        raise DuplicateKey
+    return value
+
+
+def report_duplicate_keys(
+    records: Sequence[object], fields: Iterable[Field], count_changed: Callable[[str, str, int], None]
+) -> None:
+    """Count the values that these fields lose when their `JsonText` is parsed. Call it before they are."""
+    for field in fields:
+        if field.inferred or "json" not in str(field.type):
+            continue
+        if isinstance(records, Columns):
+            chunks = records.table[field.name].chunks if field.name in records.table.column_names else ()
+            count = sum(map(count_arrow_duplicate_keys, chunks))
+        else:
+            values = [record.get(field.name) for record in records if isinstance(record, dict)]
+            if field.type.kind == "json":  # do not search the documents that are parsed already
+                values = [value for value in values if isinstance(value, JsonText)]
+            count = count_duplicate_keys(iter_json_texts(values))
+        if count:
+            count_changed(field.name, DUPLICATE_KEY, count)
+
+
+def count_arrow_duplicate_keys(column: "pa.Array") -> int:
+    """Count the JSON texts that repeat a key, at any depth of an Arrow array."""
+    from collect_node.plugin.arrow_values import ColumnConverter
+
+    if "arrow.json" not in str(column.type):
+        return 0
+    return count_duplicate_keys(iter_json_texts(ColumnConverter(parse_json=False).convert_column(column)))
+
+
 def count_duplicate_keys(values: Iterable[object]) -> int:
     """Count the JSON texts that repeat a key, among the values of a column and the items of its arrays."""
     texts = [*_iter_texts(values)]
@@ -83,6 +133,14 @@ def rename_duplicate_keys(text: str) -> str:
         with contextlib.suppress(ValueError, RecursionError):
             return msgspec.json.encode(_RENAMING_DECODER.decode(text)).decode()
     return text
+
+
+def iter_json_texts(values: Iterable[object]) -> Iterator[JsonText]:
+    for value in values:
+        if isinstance(value, JsonText):
+            yield value
+        elif isinstance(value, list | dict):
+            yield from iter_json_texts(value.values() if isinstance(value, dict) else value)
 
 
 def _iter_texts(values: Iterable[object]) -> Iterator[str]:

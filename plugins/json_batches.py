@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Type
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
 from collect_node.plugin.values import JSON_CLASSES, to_json_value
+from plugins.duplicate_keys import report_duplicate_keys
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
@@ -17,9 +18,11 @@ _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] | None) -> Batch:
     """Return the batch with the values of its schema in their JSON form. Other fields are left as they are.
 
-    `count_changed`: gets the numbers that JSON does not have; see `PluginContext.count_changed_values`.
+    `count_changed`: gets the values that their JSON form changes; see `PluginContext.count_changed_values`.
     """
     fields = [field for field in batch.schema.fields if not (field.inferred or field.type.kind in _SAME_IN_JSON)]
+    if count_changed:
+        report_duplicate_keys(batch.records, fields, count_changed)
     records = batch.records.to_json_records() if isinstance(batch.records, Columns) else batch.records
     for field in fields if records and isinstance(records[0], dict) else ():
         values = [record.get(field.name) for record in records]

@@ -9,6 +9,7 @@ import msgspec
 from collect_node.plugin import Record, RecordError, Rejected
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
+from plugins.duplicate_keys import DuplicateKey, has_lost_member
 
 MessageFormat = Annotated[
     Literal["json", "text"],
@@ -25,7 +26,15 @@ def to_idle_seconds(idle_timeout: float | Literal["never"]) -> float:
 
 
 def decode_message(body: bytes, message_format: str) -> Record | Rejected:
-    """Decode a message into a record, or into a `Rejected` with the reason why it is unreadable."""
+    """Decode a message into a record, or into a `Rejected` if it is unreadable or would lose a value."""
+    record = parse_message_body(body, message_format)
+    if message_format == "json" and isinstance(record, dict) and has_lost_member(record, body):
+        return Rejected(raw=body.decode(), reason=str(DuplicateKey()))
+    return record
+
+
+def parse_message_body(body: bytes, message_format: str) -> Record | Rejected:
+    """Do what `decode_message` does, but keep the last value of a repeated key."""
     try:
         if message_format == "text":
             return {"text": body.decode()}

@@ -39,6 +39,7 @@ from collect_node.plugin.options import about
 from plugins import messages
 from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.rotation import REFRESH_TOKEN
+from plugins.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from plugins.http.body import decode_json
 
 MAX_STATE_BYTES = 256 << 10
@@ -199,14 +200,21 @@ class ProgramSource(Source[OptionsT]):
         invocation = await self.build_invocation(from_json(state))
         async with ProgramProcess(self.context, invocation) as process:
             async for lines in process.read_lines():
-                parsed = (parse_message(line, self._convert_constant) for line in lines if line.strip())
-                for batch in batcher.split_batches(self.interpret_message(message, process) for message in parsed):
+                interpreted = (self._interpret_line(line, process) for line in lines if line.strip())
+                for batch in batcher.split_batches(interpreted):
                     yield batch
                 if batcher.differs:
                     return
         await self.check_output_complete()
         if not batcher.skip:
             yield batcher.close_batch(done=True)
+
+    def _interpret_line(self, line: bytes, process: ProgramProcess) -> RecordMessage | StateMessage | None:
+        parsed = parse_message(line, self._convert_constant)
+        message = self.interpret_message(parsed, process)
+        if isinstance(message, RecordMessage) and isinstance(parsed, dict) and has_lost_member(parsed, line):
+            self.context.count_changed_values("any field", DUPLICATE_KEY, 1)
+        return message
 
     def _convert_constant(self, name: str) -> str:
         """Return the JSON form of NaN or Infinity. Only a typed sink can store it as a number."""
@@ -375,7 +383,7 @@ def _load_checkpoint(context: CollectContext) -> ProgramCheckpoint:
 
 def parse_message(line: bytes, convert_constant: Callable[[str], Any] = str) -> Record | Rejected:
     """Parse the JSON object in a line. `convert_constant` gets the NaN and Infinity that Python programs print."""
-    message = messages.decode_message(line, "json")
+    message = messages.parse_message_body(line, "json")
     if isinstance(message, Rejected):
         with contextlib.suppress(ValueError, RecursionError):
             if isinstance(lenient := decode_json(line.removeprefix(codecs.BOM_UTF8), convert_constant), dict):

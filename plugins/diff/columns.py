@@ -12,7 +12,7 @@ import dataclasses
 import datetime as dt
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any
 
@@ -32,7 +32,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
-from plugins.duplicate_keys import count_duplicate_keys, rename_duplicate_keys
+from plugins.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -213,7 +213,7 @@ class FieldComparer:
         if not self._is_json or self.has_duplicate_keys:
             return values
         spelled = [value for value in values if type(value) is str] if self.is_spelled else []
-        if not count_duplicate_keys([*spelled, *_iter_json_texts(values)]):
+        if not count_duplicate_keys([*spelled, *iter_json_texts(values)]):
             return values
         if self.drops_duplicate_keys:
             self.has_duplicate_keys = True
@@ -271,14 +271,6 @@ def _mark_json_texts(values: "pa.ChunkedArray | list[Any]") -> "pa.ChunkedArray 
     if isinstance(values, list):
         return [JsonText(value) if type(value) is str else value for value in values]
     return values.cast(pa.string()).cast(pa.json_()) if arrow.from_arrow_type(values.type).kind == "text" else values
-
-
-def _iter_json_texts(values: Iterable[object]) -> Iterator[JsonText]:
-    for value in values:
-        if isinstance(value, JsonText):
-            yield value
-        elif isinstance(value, list | dict):
-            yield from _iter_json_texts(value.values() if isinstance(value, dict) else value)
 
 
 def _rename_json_keys(value: Any) -> Any:

@@ -19,6 +19,7 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
+from plugins.duplicate_keys import has_all_members, has_duplicate_keys
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
 _Constant = Callable[[str], Any]
@@ -49,6 +50,14 @@ def parse_body(body: bytes, body_format: BodyFormat, charset: str | None, on_nan
             return [_parse_json_line(line, on_nan) for line in body.removeprefix(BOM).splitlines() if line.strip()]
         case _:
             return _parse_json(body, charset, on_nan)
+
+
+def count_lossy_documents(document: Any, body: bytes, charset: str | None) -> int:
+    """Count the JSON texts in a body that have lost a value in `document`, because an object repeats a key."""
+    text = decode_text(body, charset)
+    if has_all_members(document if isinstance(document, list) else [document], text.encode(errors="replace")):
+        return 0
+    return sum(map(has_duplicate_keys, re.split(r"[\r\n]+", text))) or int(has_duplicate_keys(text))
 
 
 def decompress_body(body: bytes, limit: int) -> bytes:

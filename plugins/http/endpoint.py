@@ -9,6 +9,7 @@ from yarl import URL
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.exact_json import to_text
+from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
@@ -76,6 +77,8 @@ class EndpointReader:
         if following is not None and "url" in following:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
         records, rejected = split_items(taken, self._endpoint.columns, text=response.format == "csv")
+        if count := response.duplicate_keys:
+            self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
         await store_response(self._client.context, response)
         return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
 

@@ -18,7 +18,14 @@ from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
-from plugins.http.body import BodyFormat, UnreadableBody, decompress_body, detect_format, parse_body
+from plugins.http.body import (
+    BodyFormat,
+    UnreadableBody,
+    count_lossy_documents,
+    decompress_body,
+    detect_format,
+    parse_body,
+)
 from plugins.http.session import MAX_REDIRECTS
 from plugins.masking import mask_text
 from plugins.net import explain_connection_error
@@ -93,6 +100,11 @@ class HttpResponse:
     def parse_error(self) -> str | None:
         """Why the body cannot be read; None if it can."""
         return self._parse_result[1]
+
+    @property
+    def duplicate_keys(self) -> int:
+        """The number of JSON texts in the body in which an object repeats a key."""
+        return count_lossy_documents(self.document, self.body, self.charset) if self.format in ("json", "jsonl") else 0
 
     @functools.cached_property
     def format(self) -> BodyFormat:

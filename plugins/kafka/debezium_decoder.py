@@ -8,9 +8,10 @@ import msgspec
 
 from collect_node.plugin import Permanent, Record, Schema, times
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE, UNCHANGED
-from collect_node.plugin.exact_json import from_json, parse_exact_number
+from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.values import convert_value
 from plugins.avro import AvroSchema
+from plugins.duplicate_keys import parse_unique_json
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row
 from plugins.kafka.registry import HEADER_BYTES, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record
@@ -58,7 +59,6 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     payload: msgspec.Raw
 
 
-_decode_payload = msgspec.json.Decoder(_Payload, float_hook=parse_exact_number).decode
 _decode_document = msgspec.json.Decoder(_Document).decode
 
 
@@ -185,7 +185,7 @@ class DebeziumDecoder:
             key_format, key_body = await self._split_message(key, "key")
             key_fields = key_format.fields if key_format else tuple(self._read_key(None, key_body))
         try:
-            payload = msgspec.convert(own.read(body), _Payload) if is_avro(value) else _decode_payload(body)
+            payload = msgspec.convert(own.read(body), _Payload)
             source = payload.source
             position = source.lsn or source.pos
             order = (payload.ts_ns or (payload.ts_ms or 0) * 10**6, position if type(position) is int else 0)
@@ -298,7 +298,7 @@ class DebeziumDecoder:
         definition = (await self._registry.find_schema(start)).definition if is_avro(start) else None
         try:
             if definition is None:
-                return _Format(from_json(start[len(_SCHEMA_START) : -len(_PAYLOAD_START)]), from_json)
+                return _Format(from_json(start[len(_SCHEMA_START) : -len(_PAYLOAD_START)]), parse_unique_json)
             reader = AvroSchema(json.loads(json.dumps(definition), object_hook=_drop_logical_type))
             return _Format(convert_avro_schema(definition, {}), lambda message: read_avro_record(reader, message))
         except _VALUE_ERRORS as error:

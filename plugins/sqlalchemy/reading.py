@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Since
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
+from plugins.duplicate_keys import report_duplicate_keys
 from plugins.option_decoding import find_nearest_name
 from plugins.sqlalchemy.columns import (
     adjust_column,
@@ -147,6 +148,8 @@ class TableReader:
                 else:
                     checksum.update(b"".join(to_json(to_json_value(record)) for record in rows))
                     position = {"rows": count, "checksum": checksum.hexdigest()}
+                if not context.accepts_columns:
+                    report_duplicate_keys(rows, self.schema.fields, self._context.count_changed_values)
                 values = rows if context.accepts_columns else [*map(to_json_value, rows)]
                 batch = Batch(self._name, values, start, position, size, schema=self.schema)
                 yield cursor.complete_batch(batch, context.shard.end) if cursor else batch

@@ -28,6 +28,7 @@ from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
 from plugins.definitions import Definitions
+from plugins.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -564,6 +565,8 @@ def _decode_json(count: Callable[[str, int], None], typed: bool, value: Any) -> 
     if isinstance(value, str):
         with contextlib.suppress(ValueError, RecursionError):
             parsed = from_json(value)
+            if not typed and has_lost_member(parsed, value.encode()):
+                count(DUPLICATE_KEY, 1)
             return JsonText(value) if typed else parsed
     if isinstance(value, str | bytes):
         count("a value that is not JSON was stored as a JSON string", 1)

@@ -45,6 +45,7 @@ from collect_node.plugin.ordering import NUMBER
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
+from plugins.duplicate_keys import report_duplicate_keys
 from plugins.files.reading.casts import get_domain
 from plugins.transforms.expressions.syntax import Expressions, parse_expressions
 from plugins.transforms.hash_texts import list_hash_texts
@@ -381,6 +382,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
+        parsed = [field for field in batch.schema.fields if self.options.flatten or field.name in self.options.types]
+        report_duplicate_keys(batch.records, parsed, self.context.count_changed_values)
         if isinstance(batch.records, Columns) and not self.options.flatten and batch.origins is None:
             from plugins.transforms.columns import ERRORS
 

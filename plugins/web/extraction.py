@@ -48,10 +48,12 @@ class Document:
         self._elements: dict[int, Any] = {}
         """`mem_id` of a node -> its copy for XPath."""
         self._nodes: dict[Any, LexborNode] = {}
+        self.lossy_scripts: set[bytes] = set()
+        """The JSON-LD that was read, and in which an object repeats a key."""
 
     @functools.cached_property
     def jsonld(self) -> tuple[list[Record], list[str]]:
-        return parse_jsonld(self.root)
+        return parse_jsonld(self.root, self.lossy_scripts)
 
     @functools.cached_property
     def _graph(self) -> dict[str, Record]:
@@ -238,7 +240,7 @@ class Extractor:
             nodes = document.find_nodes(options.items) if options.items else [document.root]
             uses_jsonld = options.items and any(parts[0].jsonld for parts in self.fields.values())
             for node in nodes:
-                yield node, {}, next(iter(parse_jsonld(node)[0]), {}) if uses_jsonld else None
+                yield node, {}, next(iter(parse_jsonld(node, document.lossy_scripts)[0]), {}) if uses_jsonld else None
 
 
 def _find_objects(document: Document, wanted: bool | str) -> Iterator[Record]:  # noqa: FBT001 -- an option

@@ -47,6 +47,7 @@ class WebPage(msgspec.Struct, array_like=True):
 
     `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
     `detail`: its fields as the detail page of an item. `followed`: selector in `follow` -> the links that it finds.
+    `duplicate_keys`: the JSON-LD scripts in which an object repeats a key.
     """
 
     kind: Literal["html", "redirect", "sitemap", "index"]
@@ -61,6 +62,7 @@ class WebPage(msgspec.Struct, array_like=True):
     items: list[Item] = []
     detail: Record = {}
     followed: dict[str, list[str]] = {}
+    duplicate_keys: int = 0
 
 
 def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:
@@ -110,6 +112,7 @@ def _apply_selectors(page: WebPage, document: Document, extractor: Extractor, *,
         page.items = extractor.extract_items(document)
     elif is_stored:
         page.fields |= document.extract_fields(extractor.fields, document.root)
+    page.duplicate_keys = len(document.lossy_scripts)
 
 
 def filter_robots_headers(agent: str, headers: Iterable[str]) -> str:

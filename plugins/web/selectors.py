@@ -11,6 +11,7 @@ from collect_node.plugin import PluginOptions
 from collect_node.plugin.options import InvalidOption, about, require_package
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
 from collect_node.plugin.values import convert_value
+from plugins.duplicate_keys import parse_unique_json
 
 MAX_PARENTHESES = 24
 """In one CSS selector. Nested pseudo-classes such as `:has(...)` multiply the work."""
@@ -179,7 +180,7 @@ class FieldConverter(msgspec.Struct, frozen=True):
                     raise ValueError('it is not a number without doubt, so set decimal_separator to "." or ","')
                 value = _normalize_number(value, separator or ".", is_whole=kind in INTEGER_RANGES)
             elif kind == "json":
-                value = msgspec.json.decode(value)
+                value = parse_unique_json(value)
             elif self.selector.format:
                 moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
                 if kind != "time" and not re.search("%[YyGcx]", self.selector.format):

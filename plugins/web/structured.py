@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from collect_node.plugin import Record
+from plugins.duplicate_keys import has_lost_member
 from plugins.http.body import decode_json
 
 if TYPE_CHECKING:
@@ -36,18 +37,24 @@ def extract_text(node: "LexborNode") -> str:
     return " ".join(_BETWEEN_DIGITS.sub(" ", node.text()).replace("\uffff", "").split())
 
 
-def parse_jsonld(node: "LexborNode") -> tuple[list[Record], list[str]]:
-    """Return the top-level objects of all JSON-LD scripts, and the scripts that are not JSON."""
+def parse_jsonld(node: "LexborNode", lossy: set[bytes]) -> tuple[list[Record], list[str]]:
+    """Return the top-level objects of all JSON-LD scripts, and the scripts that are not JSON.
+
+    `lossy`: gets the scripts in which an object repeats a key.
+    """
     objects: list[Any] = []
     damaged = []
     for script in node.css('script[type^="application/ld+json" i]'):
         # Many sites leave line breaks in strings, or wrap the data in a comment.
         text = _CONTROL.sub(" ", _WRAPPER.sub("", script.text()))
         try:
-            data = decode_json(re.sub(r"(?<=[}\]])(?:\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode(), lambda _: None)
+            content = re.sub(r"(?<=[}\]])(?:\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode()
+            data = decode_json(content, lambda _: None)
         except (ValueError, RecursionError):
             damaged += [text] if text.strip() else []
             continue
+        if has_lost_member(data, content):
+            lossy.add(content)
         for part in _as_list(data):
             if isinstance(part, dict) and ("@graph" not in part or "@type" in part):
                 objects.append({name: value for name, value in part.items() if name != "@graph"})

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
+from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
 from plugins.http.fetch import REDIRECT_STATUSES, HttpRequest
@@ -171,6 +172,8 @@ class PageFetcher:
         if page is None and response.is_html:
             body = self._parameters.clean_page(response.body, list_cookie_values)
             page = extract_html_page(url, body, response.charset, self.extractor)
+            if page.duplicate_keys:
+                self.client.context.count_changed_values("any field", DUPLICATE_KEY, page.duplicate_keys)
         if page is None:
             return Dropped("not an HTML page", example=url)
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)

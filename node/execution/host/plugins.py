@@ -92,6 +92,7 @@ from node.spec.streams import (
 )
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.credentials.renewal import Renewable
+from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.net import NetworkRules
 from plugins.option_decoding import (
     HOST_REMEDY,
@@ -243,6 +244,8 @@ class JobPlugins:
         self._is_reload = False
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
+        self.has_duplicate_keys = False
+        """A plugin has kept only the last value of a key that a JSON object repeats."""
         self._writes: dict[object, SinkWrites] = {}
         self.stream_name = job.stream.name if job.stream else ""
         """The one of several streams to which the job is narrowed."""
@@ -629,6 +632,7 @@ class JobPlugins:
         return bool(tables) and not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        self.has_duplicate_keys |= reason == DUPLICATE_KEY
         field = f"{self.stream_name}.{field}" if self.stream_name else field
         changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
         self.notices.changed = merge_drop_counts(self.notices.changed, changed)

@@ -229,7 +229,7 @@ class DiffJob:
         elif rows.has_duplicate_keys:
             result.error = (
                 "a JSON object in the source repeats a key, and only its last value is copied and compared; correct "
-                "the file, or read it with the plugin lines"
+                "it in the source, or read it as text"
             )
         uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
         result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]

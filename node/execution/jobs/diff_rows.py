@@ -33,7 +33,6 @@ from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
 from plugins.definitions import LOST_BOUNDS, explain_other_fields, may_be_composite
-from plugins.duplicate_keys import DUPLICATE_KEY
 
 
 class StreamRows:
@@ -253,7 +252,7 @@ class StreamRows:
                 letters.uncommitted = []
                 yield transformed
         self.rejected = letters.count, reason
-        self.has_duplicate_keys = any(notice.endswith(DUPLICATE_KEY) for notice in self.plugins.notices.changed)
+        self.has_duplicate_keys = self.plugins.has_duplicate_keys
 
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:

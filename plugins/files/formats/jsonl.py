@@ -16,7 +16,7 @@ from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from plugins.capabilities import AcceptsStructs
-from plugins.duplicate_keys import has_all_members, has_duplicate_keys
+from plugins.duplicate_keys import has_all_members, has_lost_member
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.blocks import BlockReader, count_lines
@@ -43,11 +43,11 @@ def _has_object_per_line(text: bytes, lines: int) -> bool:
     return inner == lines - 1
 
 
-def _has_lost_member(line: bytes) -> bool:
+def _repeats_key(line: bytes) -> bool:
     """Check whether a line is a record in which an object repeats a key."""
     with contextlib.suppress(*DECODE_ERRORS):
         text = line.removeprefix(BOM)
-        return not has_all_members([_decoder_exactly.decode(text)], text) and has_duplicate_keys(text.decode())
+        return has_lost_member(_decoder_exactly.decode(text), text)
     return False
 
 
@@ -87,7 +87,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         records = self._decode_lines(text, lines, chunk)
         if not has_all_members(records, text):
-            chunk.duplicate_keys += sum(map(_has_lost_member, split_lines(text, self.line_end)))
+            chunk.duplicate_keys += sum(map(_repeats_key, split_lines(text, self.line_end)))
         return records
 
     def _decode_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:

@@ -31,7 +31,7 @@ def parse_records(
 ) -> pa.Table | None:
     """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type.
 
-    `block`: JSON Lines, or the text of each record. JSON Lines that may repeat a key give None too.
+    `block`: JSON Lines, or the text of each record. Records that may repeat a key give None too.
     """
     with contextlib.suppress(ValueError, OverflowError, RecursionError, pa.ArrowException):
         decoder = _build_decoder(fields)
@@ -45,7 +45,8 @@ def parse_records(
         ]
         if all(column is not None for column in columns):
             table = pa.table(columns, [field.name for field in fields])
-            return table if not isinstance(block, bytes) or _has_all_members(table, values, block) else None
+            text = block if isinstance(block, bytes) else b"".join(block)
+            return table if _has_all_members(table, values, text) else None
     return None
 
 

@@ -26,6 +26,7 @@ from collect_node.plugin import (
     Stream,
     Type,
 )
+from plugins.duplicate_keys import count_arrow_duplicate_keys
 from plugins.files.reading.lines import build_boundaries, split_evenly
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (
@@ -144,6 +145,8 @@ class ParquetReader(SegmentReader):
         if (batch := self._peek_batch(count)) is not None:
             self._consume_batch(batch, chunk)
             self._add_selected_records(self._convert_to_records(batch), chunk)
+            if not self.columnar:
+                chunk.duplicate_keys += sum(map(count_arrow_duplicate_keys, batch.columns))
 
     def _peek_batch(self, count: int) -> "pa.RecordBatch | None":
         """Return up to `count` of the next rows, without moving the position."""

@@ -8,9 +8,10 @@ from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
 from collect_node.plugin import Field, ordering, parse_type, types
-from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json, to_text
+from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
 from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
 from plugins import formats
+from plugins.duplicate_keys import DuplicateKey, parse_unique_json
 
 ColumnType = Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"]
 DOMAINS: dict[str, int] = {
@@ -70,7 +71,7 @@ class Cast(NamedTuple):
             if self.kind == "date" and "rounded" in str(error):
                 return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")
             exceeds_type = "out of range" in str(error) or ("rounded" in str(error) and self.kind != "integer")
-            if self.kind in _TYPE_DESCRIPTIONS and not exceeds_type:
+            if self.kind in _TYPE_DESCRIPTIONS and not (exceeds_type or isinstance(error, DuplicateKey)):
                 return ValueError(f"{shown} is not {_TYPE_DESCRIPTIONS[self.kind]}")
             return ValueError(f"{shown} does not fit into {self.kind}: {error}")
 
@@ -98,7 +99,7 @@ def build_cast(kind: ColumnType, layout: formats.ValueLayout) -> Cast:
             parse = functools.partial(_parse_timestamp, layout, date_only=kind == "date")
             return Cast(kind, functools.lru_cache(maxsize=1 << 16)(parse))
         case "json":
-            return Cast(kind, from_json)
+            return Cast(kind, parse_unique_json)
         case _:
             return Cast(kind, str)
 
@@ -127,7 +128,7 @@ def build_declared_cast(name: str, layout: formats.ValueLayout) -> Cast:
                 text = _parse_timestamp(layout, text, date_only=False)
         elif domain == ordering.NUMBER:
             text = _standardize_number(layout, text)
-        return to_json_value(convert(from_json(text) if is_json else text))
+        return to_json_value(convert(parse_unique_json(text) if is_json else text))
 
     def parse_layout(text: str) -> Any:
         if layout.read(text) is None:

@@ -111,10 +111,10 @@ async def test_values_of_all_types_become_records(redis: str, client: Any) -> No
 
 
 async def test_strings_may_be_parsed_as_json(redis: str, client: Any) -> None:
-    client.mset({"good": '{"id": 1}', "bad": "{", "empty": ""})
+    client.mset({"good": '{"id": 1}', "bad": "{", "empty": "", "twice": '{"id": 1, "id": 2}'})
     batches = await collect_batches(RedisSource, redis, json=True)
     assert [record for batch in batches for record in batch.records] == [{"_key": "good", "id": 1}]
-    assert sorted(str(letter.raw) for batch in batches for letter in batch.rejected) == ["", "{"]
+    assert sorted(str(letter.raw) for batch in batches for letter in batch.rejected) == ["", "{", '{"id": 1, "id": 2}']
 
 
 async def test_entries_that_were_removed_unread_are_counted(redis: str, client: Any) -> None:
