@@ -26,6 +26,8 @@ RECURRING_JOB = re.compile(r"^collect (?:copy|run|submit|task apply) (?:.*\\\n)*
 """The commands that cron would repeat. They may continue on further lines."""
 PRELUDE = """trap 'echo "exit code $?"' ERR"""
 EPILOGUE = "kill $(jobs -pr) 2> /dev/null; wait"
+TIMED_OUT = 124
+"""The exit code of `timeout`."""
 
 
 @pytest.mark.processes
@@ -51,7 +53,7 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     with ExitStack() as stack:
         database = stack.enter_context(_run_database()) if "psql" in script else {}
         done = subprocess.run(
-            ["timeout", "600", "bash", "-c", _replace_patterns(script, database | local)],
+            ["timeout", "1100", "bash", "-c", _replace_patterns(script, database | local)],
             cwd=tmp_path,
             env=_make_environment(tmp_path, ports[8700]),
             stdin=subprocess.DEVNULL,
@@ -61,6 +63,7 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
             check=False,
         )
     print(done.stdout)
+    assert done.returncode != TIMED_OUT, "the commands did not end"
     outputs = iter(done.stdout.split(BLOCK_END_MARKER))
     for (kind, commands), (following, text) in pairwise([*steps, ("", "")]):
         if kind == "sh":

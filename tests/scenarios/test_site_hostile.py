@@ -460,7 +460,9 @@ async def test_floods_do_not_stop_the_others(company: Company) -> None:
 
     async def open_sessions() -> None:
         while True:
-            codes.add((await site.deliver("sales", [begin(), write([ROW])], ends=False)).code)
+            # The node drops a connection whose TLS handshake is late, as some of so many are on a busy host.
+            with contextlib.suppress(aiohttp.ClientConnectionError):
+                codes.add((await site.deliver("sales", [begin(), write([ROW])], ends=False)).code)
 
     async with asyncio.TaskGroup() as group:
         floods = [group.create_task(open_sessions()) for _ in range(40)]
