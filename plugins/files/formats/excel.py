@@ -41,8 +41,8 @@ from plugins.files.formats import excel_process
 from plugins.files.formats.csv_reader import number_repeated_names
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
-from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import FileOptions, FilterFactory, spread_evenly
+from plugins.files.reading.shards import Segment, spread_evenly
+from plugins.files.reading.source import FileOptions, FilterFactory
 from plugins.files.stores.compression import detect_codec
 from plugins.files.stores.inputs import InputFile
 

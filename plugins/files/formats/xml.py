@@ -17,8 +17,8 @@ from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
 from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import MAX_LINE_BYTES
-from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import FilterFactory, spread_evenly
+from plugins.files.reading.shards import Segment, spread_evenly
+from plugins.files.reading.source import FilterFactory
 from plugins.files.stores.inputs import InputFile
 
 BLOCK_BYTES = 1 << 16

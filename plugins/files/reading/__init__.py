@@ -4,6 +4,7 @@ source         the base class: plans the shards of a run, and reads each one fro
 shards         describes in a plan which parts of which files a shard reads
 seen_files     remembers what earlier runs have read, so that an incremental run reads only new data
 published      lists the files of a sink's folder through its manifest
+repeated_records  finds the files that repeat the records of a file that they have replaced
 replaced_results  finds the folders of sinks whose files repeat rows that were collected
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
 encodings      guesses the encoding of a text that does not decode

@@ -3,13 +3,17 @@
 A full run publishes all its rows under new names, and the cursor does not apply to new files. An erasure rewrites a
 file under its name, so only a cursor keeps its other rows from being collected again.
 
-The saved state has an entry for each folder whose files were read, so a new folder is no replacement. Neither is a
-folder from which another program has taken the files, because its manifest still lists them.
+The saved state has an entry for each folder: the ids of the first and the last of the files that were read and that its
+manifest listed. The result was replaced if the manifest lists neither any more. So a new folder is no replacement, nor
+is a folder from which another program has taken the files. A run during a publish may see the new files with the old
+manifest; the next run then finds the replacement.
+
+A manifest is proof, whatever the size of the result. Without one, only `repeated_records` can tell.
 """
 
 import contextlib
 import functools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from collect_node.plugin import CollectError, Permanent
@@ -30,28 +34,44 @@ class SinkFolders:
         for input_file in inputs:
             if _is_part_name(input_file.name) and (manifest := self._find_manifest(input_file.name)):
                 self._parts.setdefault(manifest, []).append(input_file)
+        self._listed_ids = {manifest: self._read_listed_ids(manifest) for manifest in self._parts}
 
-    def make_new_entries(self) -> dict[str, Any]:
-        """Return the state for the folders that are read for the first time."""
-        return {key: [] for key in map(_identify_folder, self._parts) if key not in self._seen_files}
+    def make_entries(self) -> dict[str, Any]:
+        """Return the state for the folders whose entry has changed."""
+        entries = {}
+        for manifest, parts in self._parts.items():
+            listed = self._listed_ids[manifest]
+            read = [part.id for part in parts if part.id in listed]
+            entry = read[:1] + read[-1:]
+            if (entry or self._is_replaced(manifest)) and entry != self._get_entry(manifest):
+                entries[_identify_folder(manifest)] = entry
+        return entries
 
     def find_replaced_results(self, unread: UnreadSegments, *, has_cursor: bool) -> Iterator[str]:
         """Yield the names of the manifests whose files repeat rows that were collected."""
         rewritten = set() if has_cursor else {segment.input_file.id for segment in unread.replaced}
         for manifest, parts in self._parts.items():
-            if _identify_folder(manifest) not in self._seen_files:
-                continue
-            if any(part.id in rewritten for part in parts) or not self._lists_seen_file(manifest, parts):
+            is_rewritten = self._get_entry(manifest) and any(part.id in rewritten for part in parts)
+            if is_rewritten or self._is_replaced(manifest):
                 yield manifest.name
 
-    def _lists_seen_file(self, manifest: StoredFile, parts: Sequence[InputFile]) -> bool:
-        if any(part.id in self._seen_files for part in parts):
-            return True
+    def _get_entry(self, manifest: StoredFile) -> Sequence[str]:
+        entry: Sequence[str] = self._seen_files.get(_identify_folder(manifest), [])
+        return entry
+
+    def _is_replaced(self, manifest: StoredFile) -> bool:
+        entry = self._get_entry(manifest)
+        return bool(entry) and self._listed_ids[manifest].isdisjoint(entry)
+
+    def _read_listed_ids(self, manifest: StoredFile) -> set[str]:
+        """Return the ids of the files that a manifest lists. If it cannot be read, those that are there stand in."""
+        parts = self._parts[manifest]
         fixed_folders = parts[0].name.removesuffix(parts[0].label)
-        names: Iterable[str] = ()
-        with contextlib.suppress(CollectError):  # a wildcard is the remedy for a damaged manifest
-            names = list_published_names(self._location, manifest)[0]
-        return any(hash_text(name.removeprefix(fixed_folders)) in self._seen_files for name in names)
+        try:
+            names, _ = list_published_names(self._location, manifest)
+        except CollectError:  # a wildcard is the remedy for a damaged manifest
+            return {part.id for part in parts}
+        return {hash_text(name.removeprefix(fixed_folders)) for name in names}
 
     def _find_manifest(self, name: str) -> StoredFile | None:
         """Look above the partition folders first. The sink's own folder may also have a name like `day=1`."""

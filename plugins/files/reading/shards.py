@@ -14,7 +14,7 @@ records since the beginning. In a bundle it is `[number of the segment, position
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -23,7 +23,11 @@ from plugins.files.stores.inputs import InputFile, compute_fingerprint
 
 MAX_BUNDLE_FILES = 500
 """Files in one bundle. The plan names each of them."""
+SAMPLE_FILES = 32
+"""Files from which a plan takes a sample."""
 _SHARD_KEY = re.compile(r"\d+(?P<flags>[a-z]*)-(?P<content>.+)")
+
+Item = TypeVar("Item")
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -101,6 +105,13 @@ def parse_segments(plan: ShardPlan) -> list[tuple[str, int | None, int | None]]:
         return [tuple(part[:3]) for part in plan.end]
     match = _SHARD_KEY.fullmatch(plan.key)
     return [(match["content"] if match else "", plan.start, plan.end)]
+
+
+def spread_evenly(items: Sequence[Item], count: int = SAMPLE_FILES) -> Sequence[Item]:
+    """Choose the items to sample, including the first and the last."""
+    if len(items) <= count:
+        return items
+    return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
 
 
 def bundle_segments(segments: Iterable[Segment], size: float) -> Iterator[list[Segment]]:

@@ -10,7 +10,7 @@ The plan fixes how much of a plain file is read. A shard never reads past its `e
 
 New data. The plan of an incremental or range run saves how far each file is read. The next run reads the new files, and
 what was appended to the others. So a row that comes late is collected whatever its date. If a file was replaced, the
-next incremental run reads it again and keeps the rows above the cursor.
+next incremental run reads it again and keeps the rows above the cursor. It warns if rows are collected again.
 """
 
 import asyncio
@@ -56,6 +56,7 @@ from collect_node.plugin.values import infer_type
 from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
+from plugins.files.reading.repeated_records import RecordSamples
 from plugins.files.reading.replaced_results import SinkFolders
 from plugins.files.reading.seen_files import UnreadSegments, find_unread_segments
 from plugins.files.reading.shards import (
@@ -68,6 +69,7 @@ from plugins.files.reading.shards import (
     parse_segments,
     parse_shard_flags,
     pin_segment,
+    spread_evenly,
 )
 from plugins.files.reading.small_batches import join_small_batches
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_location
@@ -122,9 +124,10 @@ SAMPLE_RECORDS = 200
 """Records sampled to learn a file's fields and formats."""
 SCHEMA_SAMPLE_BYTES = 1 << 20
 """Bytes from which the plan infers types, in all files together. They take about 50 ms."""
-SCHEMA_SAMPLE_FILES = 32
 SCHEMA_SAMPLE_PLACES = 8
 """If there are fewer files than this, the sample comes from several places in each."""
+MIN_SAMPLED_RECORD_BYTES = 32
+"""A smaller record counts as this large in a sample, because it takes as long to compare."""
 MANY_FILES = 100
 """From this number on, opening all files takes a noticeable part of a small copy."""
 MAX_SEEN_FILES = 100_000
@@ -734,7 +737,7 @@ class FileSource(Source[FileOptionsT]):
         unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
         new, replaced, file_entries, cut_files = unread
         self._check_compacted_files(request, new)
-        self.source_state = file_entries | self._warn_of_replaced_results(request, inputs, unread)
+        self.source_state = file_entries | self._warn_of_repeated_rows(request, inputs, unread)
         for name in cut_files:
             self.context.warn(
                 f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
@@ -773,21 +776,39 @@ class FileSource(Source[FileOptionsT]):
             raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
 
-    def _warn_of_replaced_results(
+    def _warn_of_repeated_rows(
         self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments
     ) -> dict[str, Any]:
-        """Warn if the folder of a sink repeats rows, unless a sink upserts. Returns entries for `source_state`."""
-        if not (unread.new or unread.replaced):
-            return {}
+        """Warn if rows are collected again, unless a sink upserts. Returns entries for `source_state`."""
         folders = SinkFolders(self._location, inputs, request.source_state)
+        entries = folders.make_entries()
+        if request.needs_order:
+            return entries
         has_cursor = request.since is not None or request.range is not None
-        if not request.needs_order:
-            for manifest in folders.find_replaced_results(unread, has_cursor=has_cursor):
-                self.context.warn(
-                    f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
-                    "avoid duplicates, copy in full or upsert by a key"
-                )
-        return folders.make_new_entries()
+        problems = [
+            f"{manifest}: files that were collected have been replaced, so their rows are collected again"
+            for manifest in folders.find_replaced_results(unread, has_cursor=has_cursor)
+        ]
+        if unread.new or unread.replaced:
+            samples = RecordSamples(inputs, request.source_state, unread, self._read_head)
+            entries |= samples.make_entry()
+            if not problems and (name := samples.find_repeating_file(has_cursor=has_cursor)):
+                problems.append(f"{name} repeats rows of a file that it has replaced, so they are collected again")
+        for problem in problems:
+            self.context.warn(f"{problem}; to avoid duplicates, copy in full or upsert by a key")
+        return entries
+
+    def _read_head(self, segment: Segment, size: int) -> list[Record]:
+        """Return the records in the first `size` bytes of the file of a segment, with all their fields."""
+        whole = msgspec.structs.replace(segment, start=None)
+        field = self.options.file_field
+        with (
+            contextlib.suppress(Permanent),  # the shard of that file reports it
+            contextlib.closing(self._open_segment(whole, None, "", self._column_flags)) as reader,
+        ):
+            records = reader.read_chunk(size // MIN_SAMPLED_RECORD_BYTES, size).records
+            return [record | {field: segment.input_file.label} for record in records] if field else records
+        return []
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)
@@ -939,13 +960,6 @@ def _append_to_columns(records: Sequence[Record], columns: collections.defaultdi
     else:
         for name, value in itertools.chain.from_iterable(map(dict.items, records)):
             columns[name].append(value)
-
-
-def spread_evenly(files: Sequence[Result]) -> Sequence[Result]:
-    """Choose the files to sample, including the first and the last."""
-    if len(files) <= SCHEMA_SAMPLE_FILES:
-        return files
-    return [files[index * (len(files) - 1) // (SCHEMA_SAMPLE_FILES - 1)] for index in range(SCHEMA_SAMPLE_FILES)]
 
 
 class SliceFinder:

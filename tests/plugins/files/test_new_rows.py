@@ -2,9 +2,11 @@
 
 import gzip
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import msgspec
 import pytest
 
@@ -13,6 +15,7 @@ from collect_node.plugin.ordering import MaxValue
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSource
+from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource
 from tests.plugins.files.test_tidy_folders import Task
 from tests.plugins.sample_data import make_request
@@ -142,6 +145,7 @@ async def test_each_line_of_rotated_logs_is_collected_once(tmp_path: Path, copie
     write_file(log, "7\n", more=True)
     assert sorted(await task.run()) == ["6", "7"]
     assert await task.run() == []
+    assert not task.warnings
 
 
 async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> None:
@@ -150,6 +154,65 @@ async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> 
     assert await task.run() == ["1", "2"]
     write_file(tmp_path / "a.csv", "id\n0\n1\n2\n")
     assert await task.run() == ["0", "1", "2"]
+
+
+def export_rows(path: Path, ids: str) -> list[str]:
+    """Have DuckDB write a row for each number in `range(ids)`. Returns the ids that it reads back."""
+    with duckdb.connect() as db:
+        db.execute(f"COPY (SELECT range AS id, 'Ulm' AS town FROM range({ids})) TO '{path}'")
+        return [str(number) for (number,) in db.execute(f"SELECT id FROM '{path}'").fetchall()]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [(CsvSource, "a.csv"), (CsvSource, "a.csv.gz"), (JsonlSource, "a.jsonl"), (ParquetSource, "a.parquet")],
+)
+async def test_a_rewritten_file_warns_only_if_it_repeats_rows(tmp_path: Path, kind: Any, name: str) -> None:
+    task = FileTask(tmp_path, kind, path=name, min_age=0)
+    only_new_rows = ["0, 100", "100, 101", "101, 400"]
+    newest_first, without_the_oldest, growing = "700, 100, -1", "200, 800", "199, 900"
+    for ids in [*only_new_rows, newest_first, without_the_oldest, growing]:
+        exported = export_rows(tmp_path / name, ids)
+        assert await task.run() == exported
+        if ids not in only_new_rows:
+            assert task.warnings.pop().startswith(f"{name} repeats rows of a file that it has replaced")
+        assert await task.run() == []
+        assert not task.warnings
+
+
+@pytest.mark.parametrize("remedy", [{"field": "id"}, {"needs_order": True}])
+async def test_a_cursor_or_an_upsert_ends_the_warning(tmp_path: Path, remedy: dict[str, Any]) -> None:
+    task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
+    for ids in ("3", "4"):
+        export_rows(tmp_path / "a.parquet", ids)
+        assert await task.run(**remedy)
+    assert not task.warnings
+
+
+@pytest.mark.parametrize(("removed", "file_field", "warnings"), [(True, "", 1), (True, "file", 0), (False, "", 0)])
+async def test_an_export_under_a_new_name_warns_if_only_the_copy_has_rows_twice(
+    tmp_path: Path, removed: bool, file_field: str, warnings: int
+) -> None:
+    task = FileTask(tmp_path, path="*.csv", file_field=file_field)
+    write_file(tmp_path / "monday.csv", "id\n1\n2\n")
+    assert await task.run("id") == ["1", "2"]
+    if removed:
+        (tmp_path / "monday.csv").unlink()
+    write_file(tmp_path / "tuesday.csv", "id\n1\n2\n3\n")
+    assert await task.run("id") == ["1", "2", "3"]
+    assert len(task.warnings) == warnings
+
+
+async def test_a_log_whose_lines_recur_is_rotated_without_a_warning(tmp_path: Path) -> None:
+    log, task = tmp_path / "app.log", FileTask(tmp_path, LinesSource, path="app.log", field="id")
+    for day in range(3):
+        write_file(log, "started\n")
+        await task.run()
+        write_file(log, f"ok\nok\nday {day}\nnight {day}\n", more=True)
+        await task.run()
+        write_file(log, f"started\nok\nnoon {day}\nevening {day}\n")
+        assert len(await task.run()) == 4
+    assert not task.warnings
 
 
 async def test_a_line_that_is_being_written_waits_for_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,6 +329,36 @@ async def test_a_replaced_result_does_not_repeat_rows_silently(
     assert not reader.warnings
 
 
+@pytest.mark.parametrize("manifest", ["missing", "damaged", "old", "new"])
+async def test_a_result_that_is_replaced_without_a_manifest_or_during_the_run_is_reported(
+    tmp_path: Path, manifest: str
+) -> None:
+    """During a publish the folder has the files of both results, first with the old manifest and then the new."""
+    writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/*.jsonl", min_age=0)
+    await writer.run(1, [1, 2])
+    assert await reader.run() == ["1", "2"]
+    old_files = [*shutil.copytree(writer.path, tmp_path / "old").glob("*.jsonl")]
+    await writer.run(2, [1, 2, 3], replaces=True)
+    file = writer.path / "_manifest.json"
+    published = file.read_bytes()
+    if manifest == "missing":
+        file.unlink()
+    elif manifest == "damaged":
+        file.write_text("{")
+    else:
+        for old_file in old_files:
+            shutil.copy(old_file, writer.path)
+    if manifest == "old":
+        shutil.copy(tmp_path / "old" / file.name, file)
+    assert await reader.run() == ["1", "2", "3"]
+    if manifest == "old":
+        file.write_bytes(published)
+        assert await reader.run() == []
+    assert "are collected again" in reader.warnings.pop()
+    assert await reader.run() == []
+    assert not reader.warnings
+
+
 @pytest.mark.parametrize("field", ["", "id"])
 async def test_a_file_that_an_erasure_has_rewritten_does_not_repeat_rows_silently(tmp_path: Path, field: str) -> None:
     writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/*.jsonl", min_age=0)
@@ -277,13 +370,16 @@ async def test_a_file_that_an_erasure_has_rewritten_does_not_repeat_rows_silentl
     assert len(reader.warnings) == (0 if field else 1)
 
 
-async def test_files_that_follow_consumed_or_empty_ones_are_no_replacement(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_manifest", [True, False])
+async def test_files_that_follow_consumed_or_empty_ones_are_no_replacement(tmp_path: Path, has_manifest: bool) -> None:
     writer, reader = Task(tmp_path, CsvSink), FileTask(tmp_path, path="out/*.csv", min_age=0)
     await writer.run(1, [])
     assert await reader.run() == []
     for number in (2, 3, 4):
         await writer.write_shard(number, "0", [{"id": number}], consumed=True)
         await writer.publish(number, records=1)
+        if not has_manifest:
+            (writer.path / "_manifest.json").unlink()
         assert await reader.run() == [str(number)]
         for file in writer.path.glob("*.csv"):
             file.unlink()
