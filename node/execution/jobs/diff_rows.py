@@ -101,7 +101,7 @@ class StreamRows:
         history = await read_hashed_history(self.plugins, self._index)
         self._published_run = history.run
         if self._subject.task.is_command and (identity := decode_identity(history.identity)):
-            adopt_bindings(self.plugins, identity.mask_keys, history, is_kept=False)
+            adopt_bindings(self.plugins, identity.mask_keys, history)
 
     async def open_source(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to the source only, and set the attributes that describe its rows."""

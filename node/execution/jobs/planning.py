@@ -39,7 +39,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
-from node.execution.pipeline.mask_keys import bind_run_keys
+from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.rewinds import check_gaps, check_rewind
 from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
@@ -260,6 +260,7 @@ class RunPlanner:
                 await stack.enter_async_context(self._verify_sink(plugins, sink_index))
                 for sink_index in range(len(plugins.spec.sink))
             ]
+            bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
                     self.step = f"sink {plugins.spec.sink[index]['plugin']}"

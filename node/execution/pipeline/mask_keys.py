@@ -4,10 +4,12 @@ A binding has a salted, slow hash of the key of a `hash` mask, and is kept in `B
 
     of a run     A run binds its keys when it begins, unless the runs before it had the same. Its shards and its retries
                  must use them. A replay and a comparison must use those of the run that the sink has published.
-    of a table   If the sinks keep earlier rows, the first rows bind their keys for the whole generation, and in a
-                 change stream until the table is refreshed. A reload does not end that, because it keeps rows.
+    of a table   If the sinks keep earlier rows, the first run binds its keys for the whole generation. A reload does
+                 not end that, because it keeps rows. A change stream binds its keys until any table is refreshed. Each
+                 of its tables takes them over with its first rows, and keeps them until it is refreshed itself.
 
-The identity in a sink repeats the bindings. They serve a command or a task that does not have the state of the copy.
+The identity in a sink gets the bindings before the first row is written. So they outlive a report that a node could not
+send before it died, and they serve a command or a task that does not have the state of the copy.
 
 Invariant: the hashes that a task has made with one secret since a table was last replaced all have the same key.
 """
@@ -22,7 +24,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
 from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
-from node.spec.streams import find_last_reset
+from node.spec.streams import find_last_reset, list_all_transforms
 from plugins.changes.stops import MASK_KEY_CODE
 
 _ITERATIONS = 100_000
@@ -51,44 +53,89 @@ class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def bind_run_keys(plugins: JobPlugins) -> None:
     """Bind the keys to a run that has not written a row yet."""
     if not plugins.follows_log:
-        for secret in filter(None, map(_get_secret_name, plugins.spec.transform)):
+        for secret in _list_secrets(plugins):
             _bind_run_key(plugins, secret, plugins.read_first_secret(secret))
+
+
+def bind_table_keys(plugins: JobPlugins) -> None:
+    """If the sinks keep rows, bind the keys to the job's table or change stream, unless it has bindings already."""
+    table = plugins.stream_name
+    reset = _find_newest_reset(plugins)
+    for secret in _list_secrets(plugins):
+        known = _list_known(plugins, table, secret)
+        if _keeps_rows(plugins) and not _select_of_table(known, plugins.job.generation, reset):
+            _bind_table_key(plugins, table, secret, plugins.read_first_secret(secret), reset)
+
+
+def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
+    """Bind the keys of a run without a plan. Warn if it continues rows of which neither mesh nor sink has a binding."""
+    if not is_resumed:
+        bind_run_keys(plugins)
+    elif plugins.job.resume is None:
+        for secret in _list_secrets(plugins):
+            if not _list_known(plugins, plugins.stream_name, secret):
+                plugins.warn(
+                    f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
+                    f"unknown; if it has changed since, run `{plugins.format_run_command('--full-refresh')}`"
+                )
+    bind_table_keys(plugins)
 
 
 def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: Batch, published: str | None) -> None:
     """Bind the keys of the job's transforms to the table of a batch. Raises Permanent if it has other ones.
 
-    `published`: for a replay or a comparison, the run that the sink has published, or "" if it cannot tell.
+    `published`: for a replay or a comparison, the run that the sink has published, or "" if it cannot tell. A replay
+    then takes the run of its dead letter, because a run that replaces the table also discards the earlier dead letters.
     """
     job = plugins.job
     table = batch.stream if plugins.follows_log else plugins.stream_name  # a replay cannot name a single stream
+    letter_run = job.letter_runs[batch.end - 1] if job.letter_runs else ""
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
-        known = [binding for binding in list_bindings(plugins, table) if binding.secret == secret]
+        known = _list_known(plugins, table, secret)
         reset = find_last_reset(job.stream_resets, table) if plugins.captures_changes else 0
         of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(plugins) else []
-        of_run = _select_of_run(known, job.sink_run if published is None else published)
-        if not all(binding.has_key(key) for binding in of_table or of_run):
+        if plugins.follows_log:
+            inherited = _select_of_table(_list_known(plugins, "", secret), job.generation, reset)
+        else:
+            inherited = _select_of_run(known, job.sink_run if published is None else published or letter_run)
+        if not all(binding.has_key(key) for binding in of_table or inherited):
             raise _explain_changed_key(plugins, table, secret)
         if job.letter_runs and job.passed[batch.end - 1] > step and _keeps_rows(plugins):
-            _check_masked_letter(known, job.letter_runs[batch.end - 1], key)
+            _check_masked_letter(known, letter_run, key)
         if _keeps_rows(plugins) and not of_table:
-            binding = _create_binding(plugins, secret, key, job.key.run)
-            _record_binding(plugins, table, replace(binding, generation=job.generation, reset=reset))
+            _bind_table_key(plugins, table, secret, key, reset)
         if job.letters and not plugins.follows_log:  # the sink then names the replay as its published run
             _bind_run_key(plugins, secret, key)
 
 
-def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_kept: bool) -> None:
-    """Bind the keys of the rows that a sink has published. `stored`: from its identity.
+def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
+    """Take the bindings from the identity in a sink. Those of another task count only if its rows are kept."""
+    generation = plugins.job.generation
+    if is_own:
+        for binding in stored:
+            _record_binding(plugins, plugins.stream_name, binding)
+    elif _keeps_rows(plugins):
+        for binding in _iter_stored(stored, generation, history.run if history.generation == generation else ""):
+            kept = replace(binding, generation=generation, reset=_find_newest_reset(plugins))
+            _record_binding(plugins, plugins.stream_name, kept)
 
-    `is_kept`: bind them to the table, and not to the runs.
-    """
-    for secret in sorted({binding.secret for binding in stored} if history.run else ()):
-        known = [binding for binding in stored if binding.secret == secret]
-        for binding in _select_of_table(known, history.generation, 0) or _select_of_run(known, history.run):
-            generation = plugins.job.generation if is_kept else None
-            adopted = replace(binding, run=binding.run if is_kept else "", generation=generation)
-            _record_binding(plugins, plugins.stream_name, adopted)
+
+def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory) -> None:
+    """Let a comparison without state use the keys of the rows that a sink has. `stored`: from its identity."""
+    for binding in _iter_stored(stored, history.generation, history.run):
+        _record_binding(plugins, plugins.stream_name, replace(binding, run="", generation=None))
+
+
+def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> None:
+    """Warn if a history that is never replaced starts over with another key. `stored`: from its identity."""
+    now = (plugins.job.generation, _find_newest_reset(plugins))
+    for secret in _list_secrets(plugins):
+        versions = {(binding.generation or 0, binding.reset): binding for binding in stored if binding.secret == secret}
+        if versions and max(versions) < now and not versions[max(versions)].has_key(plugins.read_first_secret(secret)):
+            plugins.warn(
+                f"the mask_key {secret} has changed, and the history keeps its earlier records, so equal values have "
+                "different hashes before and after this reload; to avoid that, write the history to a new folder"
+            )
 
 
 def list_bindings(plugins: JobPlugins, table: str) -> list[KeyBinding]:
@@ -97,7 +144,16 @@ def list_bindings(plugins: JobPlugins, table: str) -> list[KeyBinding]:
 
 
 def has_mask_keys(plugins: JobPlugins) -> bool:
-    return any(map(_get_secret_name, plugins.spec.transform))
+    return bool(_list_secrets(plugins))
+
+
+def _list_known(plugins: JobPlugins, table: str, secret: str) -> list[KeyBinding]:
+    return [binding for binding in list_bindings(plugins, table) if binding.secret == secret]
+
+
+def _list_secrets(plugins: JobPlugins) -> list[str]:
+    steps = list_all_transforms(plugins.spec) if plugins.follows_log else plugins.spec.transform
+    return sorted({*map(_get_secret_name, steps)} - {""})
 
 
 def _get_secret_name(table: PluginTable) -> str:
@@ -122,6 +178,17 @@ def _hashes_table(plugins: JobPlugins, transform: Transform, table: str) -> bool
 
 def _keeps_rows(plugins: JobPlugins) -> bool:
     return plugins.job.mode != "full" or any(map(plugins.keeps_deleted_rows, range(len(plugins.spec.sink))))
+
+
+def _find_newest_reset(plugins: JobPlugins) -> int:
+    return max(plugins.job.stream_resets.values(), default=0) if plugins.captures_changes else 0
+
+
+def _iter_stored(stored: Sequence[KeyBinding], generation: int, run: str) -> Iterator[KeyBinding]:
+    """Yield the bindings of the rows that a sink has in a generation. `run`: the one that it has published, if any."""
+    for secret in sorted({binding.secret for binding in stored}):
+        known = [binding for binding in stored if binding.secret == secret]
+        yield from _select_of_table(known, generation, 0) or (_select_of_run(known, run) if run else ())
 
 
 def _select_of_table(known: Sequence[KeyBinding], generation: int, reset: int) -> list[KeyBinding]:
@@ -155,10 +222,14 @@ def _check_masked_letter(known: Sequence[KeyBinding], run: str, key: str) -> Non
 def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
     """Record only a change, so that the bindings do not grow with the number of runs."""
     run = plugins.job.sink_run
-    known = [binding for binding in list_bindings(plugins, plugins.stream_name) if binding.secret == secret]
-    current = _select_of_run(known, run)
+    current = _select_of_run(_list_known(plugins, plugins.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):
         _record_binding(plugins, plugins.stream_name, _create_binding(plugins, secret, key, run))
+
+
+def _bind_table_key(plugins: JobPlugins, table: str, secret: str, key: str, reset: int) -> None:
+    binding = _create_binding(plugins, secret, key, plugins.job.key.run)
+    _record_binding(plugins, table, replace(binding, generation=plugins.job.generation, reset=reset))
 
 
 def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> KeyBinding:

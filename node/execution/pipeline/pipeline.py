@@ -50,7 +50,7 @@ from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
-from node.execution.pipeline.mask_keys import bind_run_keys
+from node.execution.pipeline.mask_keys import bind_solo_keys
 from node.execution.pipeline.mirror_alterations import MirrorAlterations
 from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
@@ -212,8 +212,8 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
-        if self._plugins.job.key.kind == "solo" and not self._sinks.has_position:  # other runs have a plan
-            bind_run_keys(self._plugins)
+        if self._plugins.job.key.kind == "solo":  # other runs have a plan
+            bind_solo_keys(self._plugins, is_resumed=self._sinks.has_position)
         self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
         for filtered in self._filtered_rows:
             await filtered.open()

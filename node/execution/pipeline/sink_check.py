@@ -21,7 +21,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable
+from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
@@ -29,7 +29,15 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.mask_keys import KeyBinding, adopt_bindings, has_mask_keys, list_bindings
+from node.execution.pipeline.mask_keys import (
+    KeyBinding,
+    bind_run_keys,
+    bind_table_keys,
+    has_mask_keys,
+    list_bindings,
+    recover_bindings,
+    warn_of_earlier_keys,
+)
 from node.spec.streams import has_several_streams
 from plugins.capabilities import require_capability
 from state.facts import FIRST_RUN, Millis
@@ -231,10 +239,8 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     facts = await _read_sink_facts(plugins, index, sink, task, past)
     if conflict := find_sink_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
-    if facts.identity and facts.history.generation == job.generation and plugins.keeps_deleted_rows(index):
-        is_own = facts.identity.created_ms in past.created_ms  # then its runs may have written no rows
-        stored = [binding for binding in facts.identity.mask_keys if binding.generation is not None or not is_own]
-        adopt_bindings(plugins, stored, facts.history, is_kept=True)
+    if has_mask_keys(plugins):
+        await _bind_mask_keys(plugins, index, sink, facts, past)
     identity = build_identity(plugins, index, past)
     if facts.identity and plugins.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = facts.identity
@@ -249,6 +255,19 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
             f"sink {plugins.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
+
+
+async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, facts: SinkFacts, past: TaskPast) -> None:
+    """Complete the bindings that the identity must have before the first row is written."""
+    if identity := facts.identity:
+        recover_bindings(plugins, identity.mask_keys, facts.history, is_own=identity.created_ms in past.created_ms)
+        if plugins.captures_changes and plugins.get_sink_traits(index).has(WritesFiles):
+            warn_of_earlier_keys(plugins, identity.mask_keys)
+    bind_table_keys(plugins)
+    if plugins.job.key.kind == "solo" and index == 0 and not plugins.follows_log:  # no sink is ahead of the first
+        positions = await sink.verify_shards(plugins.build_sink_context(index), ("0",), discard=False)
+        if positions.get("0") is None:
+            bind_run_keys(plugins)
 
 
 async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, task: str, past: TaskPast) -> SinkFacts:

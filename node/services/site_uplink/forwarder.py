@@ -643,6 +643,8 @@ def _add_remedy(
     if recovery.can_reload(log):
         refresh = f" To read all rows again and keep the others in the sink, run `{command} --reload`.{refresh}"
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
+    if failure.code == "sink-foreign" and assigned and b'"mask_key":' in msgspec.json.encode(assigned[0].spec):
+        accept += f". {recovery.UNKNOWN_MASK_KEY}"
     return DeliveryFailed(
         f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed
     )

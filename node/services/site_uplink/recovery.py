@@ -23,6 +23,10 @@ RELOADED = (
     "its buffer, or was assigned this task again. It loads all tables again. The sink keeps the rows that it keeps by "
     "design, but a history lacks those changes"
 )
+UNKNOWN_MASK_KEY = (
+    "The site cannot check the mask_key of those records. Unless its value is certainly the same, choose "
+    "--full-refresh, or equal values get different hashes"
+)
 NOT_RELOADED = "it was not reloaded, because it has no key and its rows would be stored twice"
 DISCARDED = (
     "the task has started over, and the sink did not take what the site had collected before. The site has discarded "

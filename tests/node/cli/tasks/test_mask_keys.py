@@ -108,6 +108,21 @@ def test_a_replay_uses_the_key_of_the_copy(origin: Origin, more: dict[str, Any])
     assert origin.select("email") == list_hashes("first key", 2)
 
 
+def test_a_replay_into_a_sink_without_history_uses_the_key_of_its_dead_letter(origin: Origin) -> None:
+    origin.execute("UPDATE people SET city = iif(id = 1, '1', 'two')")
+    origin.options = {"plugin": "sql", "path": origin.options["path"], "table": "people"}
+    steps = [{"plugin": "fields", "types": {"city": "integer"}}, build_hash_mask(store_key("first key"))]
+    origin.write_task({"plugin": "discard"}, transform=steps)
+    origin.run(fails=True)
+    Path("letters.jsonl").write_text(origin.collect("task errors NAME --dead-letters").replace('"two"', '"2"'))
+    store_key("second key")
+    origin.execute("ALTER TABLE people RENAME email TO mail")
+    origin.run(fails=True)
+    assert CHANGED in origin.collect("task retry NAME --file letters.jsonl --yes --wait", FAILED)
+    store_key("first key")
+    origin.collect("task retry NAME --file letters.jsonl --yes --wait")
+
+
 def test_a_dead_letter_with_the_hash_of_an_earlier_key_is_not_replayed(origin: Origin) -> None:
     origin.execute("UPDATE people SET city = iif(id = 1, '1', 'two')")
     origin.options = {"plugin": "sql", "path": origin.options["path"], "table": "people"}

@@ -14,7 +14,7 @@ from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schem
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
@@ -68,35 +68,37 @@ def use_fields(**options: Any) -> dict[str, Any]:
 class RealTask:
     """A task with one shard. `folder` is the root of its files."""
 
-    def __init__(self, folder: Path, **spec: Any) -> None:
+    def __init__(self, folder: Path, *, cadence: Cadence | None = None, **spec: Any) -> None:
         registry = Registry.from_entry_points()
         registry.add("transform", "opaque", OpaqueTransform)
         self._spec = msgspec.json.encode(msgspec.convert(spec, TaskSpec))
         self._name = uuid.uuid5(uuid.NAMESPACE_URL, f"{folder} {spec.get('name')}").hex
+        self.environment = {"COLLECT_SECRET_MASK": "key"}
         self._host = PluginHost(
             registry=registry,
             roots=FolderRoots({"default": folder}),
-            secrets=Secrets(None, {"COLLECT_SECRET_MASK": "key"}),
+            secrets=Secrets(None, self.environment),
             metrics=PluginCounters().get_metrics,
             log=lambda *_, **__: None,
+            cadence=cadence or Cadence(),
         )
 
     async def run_shard(self, **fields: Any) -> JobReport:
         """Continue the shard where its sink is, until the source has no more."""
-        return await self._run_job("shard", mode="incremental", **fields)
+        return await self.run_job("shard", mode="incremental", **fields)
 
     async def run_solo(self) -> JobReport:
         """Collect and publish a full run."""
-        planned = await self._run_job("plan", replaces=True)
+        planned = await self.run_job("plan", replaces=True)
         [plan] = planned.plans
-        return await self._run_job("solo", replaces=True, plan=plan, schema=planned.schema)
+        return await self.run_job("solo", replaces=True, plan=plan, schema=planned.schema)
 
-    def build_plugins(self, kind: Any, **fields: Any) -> JobPlugins:
-        key = JobKey(self._name, "run", kind, "0")
+    def build_plugins(self, kind: Any, *, run: str = "run", **fields: Any) -> JobPlugins:
+        key = JobKey(self._name, run, kind, "0")
         job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields)
         return JobPlugins(job, self._host)
 
-    async def _run_job(self, kind: Any, **fields: Any) -> JobReport:
+    async def run_job(self, kind: Any, **fields: Any) -> JobReport:
         reports: list[JobReport] = []
         await JobRun(self.build_plugins(kind, **fields), self._host, reports.append).run()
         return msgspec.structs.replace(

@@ -15,6 +15,8 @@ from node.execution.host.sandbox import AssignmentRules
 from node.remote.traits import build_buffer_table
 from node.security.site_tokens import SiteToken
 from node.services.site_uplink.agent import decode_answer
+from node.services.site_uplink.buffer import Log
+from node.services.site_uplink.forwarder import DeliveryFailed, _add_remedy
 from node.services.site_uplink.startup import build_policy, prepare_site
 from node.spec.assignments import check_assignment
 from node.spec.check import CheckedSpec, SpecChecker
@@ -80,6 +82,15 @@ def test_refuses_code_that_the_owner_has_not_listed(function: str, digest: str, 
 
 def mask_with(secret: str) -> dict[str, Any]:
     return {"source": TILL, "transform": [{"plugin": "fields", "mask": {"a": "hash"}, "mask_key": {"secret": secret}}]}
+
+
+def test_a_new_computer_says_that_it_cannot_check_the_mask_key() -> None:
+    def explain_block(spec: dict[str, Any]) -> str:
+        failure = DeliveryFailed("", "sink-foreign")
+        return str(_add_remedy(failure, (build_assignment(spec), "t"), "", Log(created_ms=1), replayable=True))
+
+    assert "mask_key" in explain_block(mask_with("SALT"))
+    assert "mask_key" not in explain_block({"source": TILL})
 
 
 @pytest.mark.parametrize(
