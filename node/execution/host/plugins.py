@@ -558,6 +558,7 @@ class JobPlugins:
     def build_request(self) -> CollectRequest:
         job = self.job
         sinks = [self.registry.get_sink_traits(table) for table in self.spec.sink]
+        upserts = [table.get("mode") == "upsert" for table in self.spec.sink]
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -572,7 +573,8 @@ class JobPlugins:
             stream=self.stream_name,
             needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample or self._runs_code,
             generation=job.generation,
-            needs_order=bool(self.spec.limit) or any(table.get("mode") == "upsert" for table in self.spec.sink),
+            needs_order=bool(self.spec.limit) or any(upserts),
+            may_repeat=all(upserts),
         )
 
     def _complete_since(self, since: Since, sinks: Sequence[SinkTraits]) -> Since:

@@ -779,10 +779,10 @@ class FileSource(Source[FileOptionsT]):
     def _warn_of_repeated_rows(
         self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments
     ) -> dict[str, Any]:
-        """Warn if rows are collected again, unless a sink upserts. Returns entries for `source_state`."""
+        """Warn if rows are collected again, unless all sinks upsert. Returns entries for `source_state`."""
         folders = SinkFolders(self._location, inputs, request.source_state)
         entries = folders.make_entries()
-        if request.needs_order:
+        if request.may_repeat:
             return entries
         has_cursor = request.since is not None or request.range is not None
         problems = [

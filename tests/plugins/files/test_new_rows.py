@@ -180,13 +180,21 @@ async def test_a_rewritten_file_warns_only_if_it_repeats_rows(tmp_path: Path, ki
         assert not task.warnings
 
 
-@pytest.mark.parametrize("remedy", [{"field": "id"}, {"needs_order": True}])
+@pytest.mark.parametrize("remedy", [{"field": "id"}, {"may_repeat": True}])
 async def test_a_cursor_or_an_upsert_ends_the_warning(tmp_path: Path, remedy: dict[str, Any]) -> None:
     task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
     for ids in ("3", "4"):
         export_rows(tmp_path / "a.parquet", ids)
         assert await task.run(**remedy)
     assert not task.warnings
+
+
+async def test_an_upsert_beside_a_sink_that_appends_does_not_end_the_warning(tmp_path: Path) -> None:
+    task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
+    for ids in ("3", "4"):
+        export_rows(tmp_path / "a.parquet", ids)
+        assert await task.run(needs_order=True)
+    assert len(task.warnings) == 1
 
 
 @pytest.mark.parametrize(("removed", "file_field", "warnings"), [(True, "", 1), (True, "file", 0), (False, "", 0)])
@@ -290,7 +298,7 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     with pytest.raises(Permanent, match="compact = true has merged its files"):
         await reader.run(field)
     assert not reader.warnings
-    assert await reader.run(field, needs_order=True) == ["1", "2", "3"]
+    assert await reader.run(field, needs_order=True, may_repeat=True) == ["1", "2", "3"]
     assert "are collected again" in reader.warnings.pop()
     writer.options["compact"] = False
     await writer.run(4, [4])
@@ -325,7 +333,7 @@ async def test_a_replaced_result_does_not_repeat_rows_silently(
     await writer.run(4, [4])
     assert await reader.run(field) == ["4"]
     await writer.run(5, [4], replaces=True)
-    assert await reader.run(field, needs_order=True) == ["4"]
+    assert await reader.run(field, needs_order=True, may_repeat=True) == ["4"]
     assert not reader.warnings
 
 
