@@ -94,7 +94,7 @@ def report_duplicate_keys(
 ) -> None:
     """Count the values that these fields lose when their `JsonText` is parsed. Call it before they are."""
     for field in fields:
-        if field.inferred or "json" not in str(field.type):
+        if field.type.kind != "json" and (field.inferred or "json" not in str(field.type)):
             continue
         if isinstance(records, Columns):
             chunks = records.table[field.name].chunks if field.name in records.table.column_names else ()

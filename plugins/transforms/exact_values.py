@@ -98,6 +98,7 @@ class ExactValues:
         self._exact = {name: _list_exact_values(values, self._fields[name]) for name, values in self._originals.items()}
         self._records = _build_records(self._exact, given.records)
         self._indexes = {id(record): index for index, record in enumerate(self._records)}
+        self._restored: set[str] = set()
         self.batch = replace(given, records=self._records, origins=range(len(self._records)))
 
     def remove_refused_record(self, error: RecordError) -> RecordError:
@@ -136,11 +137,16 @@ class ExactValues:
             else:
                 field = replace(self._fields[name], nullable=self._fields[name].nullable or None in originals)
                 columns[name] = originals
+                self._restored.add(name)
             fields.append(field)
         key = result.schema.key
         if not (columns.keys() >= set(key) and changed.isdisjoint(key) and _has_unique_rows(key, columns, origins)):
             key = ()
         return replace(result, records=_build_records(columns, result.records), schema=Schema(tuple(fields), key))
+
+    def list_changed_fields(self) -> list[Field]:
+        """Return the given fields that did not get their original values back from `restore_types`."""
+        return [field for name, field in self._fields.items() if name not in self._restored]
 
     def _find_original(self, record: Any) -> Any:
         index = self._indexes.get(id(record))

@@ -13,6 +13,7 @@ from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys
 from node.execution.pipeline.transform_thread import TransformThread
+from plugins.duplicate_keys import report_duplicate_keys
 from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
 
@@ -135,13 +136,28 @@ class ShardTransforms:
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
-        apply = _apply_typed if transform.typed else _apply_exact
+        apply = _apply_typed if transform.typed else self._apply_exact
         result = self._call_transform(transform, lambda: apply(transform, batch, rejects))
         if batch.origins is None:
             result = msgspec.structs.replace(result, origins=None)
         if index == self._last_untyped_step and not self._plugins.has_typed_sinks:
             return convert_inferred_fields(result)
         return result
+
+    def _apply_exact(self, transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
+        """Give exact values to a transform that knows nothing of types, and find the types of its result."""
+        values = ExactValues(batch)
+        while True:
+            try:
+                result = transform.apply(values.batch)
+            except RecordError as error:
+                rejects.reject_record(values.remove_refused_record(error))
+            else:
+                check_batch_type(result)
+                result = values.restore_types(result, has_origins=transform.tracks_origins)
+                changed = values.list_changed_fields() if result.records else []
+                report_duplicate_keys(batch.records, changed, self._plugins.count_changed_values)
+                return result
 
 
 def _apply_typed(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
@@ -153,16 +169,3 @@ def _apply_typed(transform: Transform, batch: Batch, rejects: RejectionTracker) 
         else:
             check_batch_type(result)
             return result
-
-
-def _apply_exact(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
-    """Give exact values to a transform that knows nothing of types, and find the types of its result."""
-    values = ExactValues(batch)
-    while True:
-        try:
-            result = transform.apply(values.batch)
-        except RecordError as error:
-            rejects.reject_record(values.remove_refused_record(error))
-        else:
-            check_batch_type(result)
-            return values.restore_types(result, has_origins=transform.tracks_origins)

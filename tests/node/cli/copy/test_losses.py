@@ -53,6 +53,15 @@ def test_a_file_that_repeats_a_json_key_is_not_equal_to_its_copy() -> None:
     assert (done.returncode, "repeats a key" in done.stdout) == (3, True)
 
 
+def test_a_function_that_changes_json_with_a_repeated_key_is_reported() -> None:
+    run_sql("shop.db", "CREATE TABLE t (id integer PRIMARY KEY, changed json, kept json)")
+    run_sql("shop.db", """INSERT INTO t VALUES (1, '{"a":1,"a":2}', '{"a":1,"a":2}')""")
+    Path("f.py").write_text("def run(row):\n    row['changed']['b'] = 3\n    return row\n")
+    result = str(read_result("shop.db", "copy.db", "--transform", "f.py:run"))
+    assert run_sql("copy.db", "SELECT changed, kept FROM t") == [('{"a":2,"b":3}', '{"a":1,"a":2}')]
+    assert [name for name in ("changed", "kept") if f"{name}: a JSON object that repeats" in result] == ["changed"]
+
+
 def test_an_edit_is_noticed_also_after_a_failed_copy() -> None:
     Path("t.csv").write_text("id,name\n1,a\n")
     read_result("t.csv", "copy.db")
