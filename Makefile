@@ -81,7 +81,8 @@ demo-sites: $(VENV)/ready
 	$(BIN)/python -m examples.demo_sites
 
 # Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
-PYTEST := SSL_CERT_FILE=/dev/null $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
+# The file must have a certificate, because the client of object stores does not start without any.
+PYTEST := SSL_CERT_FILE="$(CURDIR)/tests/plugins/expired.pem" $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
 # A test that hangs fails after twenty minutes, with the stacks of its threads. The longest take ten on a slow host.
 WATCHDOG := -o faulthandler_timeout=1200 -o faulthandler_exit_on_timeout=true
 
