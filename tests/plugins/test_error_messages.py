@@ -1,11 +1,13 @@
 """The error messages of each plugin for each kind of failure: they name the problem and the remedy."""
 
 import contextlib
+import os
 import random
 import re
 import shutil
 import socket
 import ssl
+import sys
 import tempfile
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
@@ -18,6 +20,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
+from plugins.files.stores.bucket import S3, Bucket
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, decode_options, resolve_options
@@ -309,6 +312,16 @@ async def test_a_bucket_without_tls_is_asked_at_the_checked_address(plugin: str,
         options = insert_host(SYSTEMS["s3"].options | SYSTEMS["s3"].plugins[plugin], host)
         await run_until_error(plugin, options, tmp_path, RebindingRules())
     assert store.requests[0].headers["Host"] == host
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not keep their certificates in files")
+def test_a_host_without_certificates_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", str(EXPIRED))
+    Bucket("s3://lake", S3(), "")
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    with pytest.raises(CollectError, match="no trusted certificates; install the package ca-certificates"):
+        Bucket("s3://lake", S3(), "")
 
 
 # ---- a missing table, collection, queue, bucket or file

@@ -136,6 +136,20 @@ def _pin_to_endpoint(url: str, gateway: str) -> "ClientConfig":
     }
 
 
+@contextlib.contextmanager
+def _explain_missing_certificates(where: str) -> Iterator[None]:
+    """obstore creates no client on a host without trusted certificates, even for a store without TLS."""
+    from obstore.exceptions import GenericError
+
+    try:
+        yield
+    except GenericError as error:
+        if "No CA certificates" not in str(error):
+            raise
+        remedy = "install the package ca-certificates, or set SSL_CERT_FILE to a PEM file"
+        raise Permanent(f"{where}: this host has no trusted certificates; {remedy}", code="tls") from None
+
+
 class Bucket:
     """A connection. `name`: the bucket. `base`: its URL. `path`: what follows. `store`: the client of obstore.
 
@@ -159,16 +173,17 @@ class Bucket:
         self._role = role
         self.copies_later = isinstance(options, Azure)
         self.delete_batch = options.delete_batch
-        self.store = options.create_client(
-            self.name,
-            **({"role": role} if role else {}),
-            client_options={
-                **_pin_to_endpoint(options.url, gateway),
-                "timeout": REQUEST_TIMEOUT,
-                "connect_timeout": timedelta(seconds=10),
-            },
-            retry_config={"max_retries": 4, "retry_timeout": REQUEST_TIMEOUT},
-        )
+        with _explain_missing_certificates(self._where):
+            self.store = options.create_client(
+                self.name,
+                **({"role": role} if role else {}),
+                client_options={
+                    **_pin_to_endpoint(options.url, gateway),
+                    "timeout": REQUEST_TIMEOUT,
+                    "connect_timeout": timedelta(seconds=10),
+                },
+                retry_config={"max_retries": 4, "retry_timeout": REQUEST_TIMEOUT},
+            )
 
     def open_object(self, meta: "ObjectMeta") -> IO[bytes]:
         """Open an object for reading. If the object is replaced, reading raises Permanent."""
