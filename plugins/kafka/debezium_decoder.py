@@ -11,7 +11,7 @@ from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE, UNCHANGE
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.values import convert_value
 from plugins.avro import AvroSchema
-from plugins.duplicate_keys import parse_unique_json
+from plugins.duplicate_keys import DuplicateKey, parse_unique_json
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row
 from plugins.kafka.registry import HEADER_BYTES, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record
@@ -257,7 +257,9 @@ class DebeziumDecoder:
     @staticmethod
     def _read_key(own: _Format | None, body: bytes) -> dict[str, Any]:
         try:
-            stored = own.read(body) if own else from_json(body)
+            stored = own.read(body) if own else parse_unique_json(body)
+        except DuplicateKey as error:
+            raise UnreadableMessage(f"in its key, {error}") from None
         except (ValueError, RecursionError):
             stored = None
         if not isinstance(stored, dict):

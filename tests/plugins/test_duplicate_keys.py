@@ -166,3 +166,5 @@ async def test_a_change_event_of_debezium_is_rejected(run: Run) -> None:
     assert (await decoder.decode_event(key, value, ())).row
     with pytest.raises(UnreadableMessage, match="repeats a key"):
         await decoder.decode_event(key, value.replace(b'"after":{', b'"after":{"id":0,'), ())
+    with pytest.raises(UnreadableMessage, match="in its key, a JSON object repeats a key"):
+        await decoder.decode_event(b'{"id":0,"id":1}', value, ())
