@@ -319,7 +319,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         generation: Increases whenever the task starts over.
         needs_order: A sink upserts, so the last record of a key stays. Shards run side by side, so a source whose
             records may repeat a key must put them into one shard, from old to new.
-        may_repeat: Every sink upserts, so a record that is collected again does not become a duplicate.
+        all_sinks_upsert: If true, a record that is collected again does not become a duplicate.
 
     """
 
@@ -336,7 +336,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     stream: str = ""
     needs_schema: bool = True
     needs_order: bool = False
-    may_repeat: bool = False
+    all_sinks_upsert: bool = False
     generation: int = 0
 
 

@@ -574,7 +574,7 @@ class JobPlugins:
             needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample or self._runs_code,
             generation=job.generation,
             needs_order=bool(self.spec.limit) or any(upserts),
-            may_repeat=all(upserts),
+            all_sinks_upsert=all(upserts),
         )
 
     def _complete_since(self, since: Since, sinks: Sequence[SinkTraits]) -> Since:

@@ -782,7 +782,7 @@ class FileSource(Source[FileOptionsT]):
         """Warn if rows are collected again, unless all sinks upsert. Returns entries for `source_state`."""
         folders = SinkFolders(self._location, inputs, request.source_state)
         entries = folders.make_entries()
-        if request.may_repeat:
+        if request.all_sinks_upsert:
             return entries
         has_cursor = request.since is not None or request.range is not None
         problems = [

@@ -180,7 +180,7 @@ async def test_a_rewritten_file_warns_only_if_it_repeats_rows(tmp_path: Path, ki
         assert not task.warnings
 
 
-@pytest.mark.parametrize("remedy", [{"field": "id"}, {"may_repeat": True}])
+@pytest.mark.parametrize("remedy", [{"field": "id"}, {"all_sinks_upsert": True}])
 async def test_a_cursor_or_an_upsert_ends_the_warning(tmp_path: Path, remedy: dict[str, Any]) -> None:
     task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
     for ids in ("3", "4"):
@@ -298,7 +298,7 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     with pytest.raises(Permanent, match="compact = true has merged its files"):
         await reader.run(field)
     assert not reader.warnings
-    assert await reader.run(field, needs_order=True, may_repeat=True) == ["1", "2", "3"]
+    assert await reader.run(field, needs_order=True, all_sinks_upsert=True) == ["1", "2", "3"]
     assert "are collected again" in reader.warnings.pop()
     writer.options["compact"] = False
     await writer.run(4, [4])
@@ -333,7 +333,7 @@ async def test_a_replaced_result_does_not_repeat_rows_silently(
     await writer.run(4, [4])
     assert await reader.run(field) == ["4"]
     await writer.run(5, [4], replaces=True)
-    assert await reader.run(field, needs_order=True, may_repeat=True) == ["4"]
+    assert await reader.run(field, needs_order=True, all_sinks_upsert=True) == ["4"]
     assert not reader.warnings
 
 
