@@ -57,6 +57,8 @@ COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
 _HIDDEN_MEMBER = re.compile(r"^__MACOSX/|(?:^|/)\.(?!\.?/)")
 MAGIC_BYTES = 16
 """The first bytes of a file, which show its compression."""
+TAIL_BYTES = 64 << 10
+"""The last bytes of a file without lines, which identify its content. In Parquet they hold the columns' statistics."""
 MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
 
@@ -345,8 +347,10 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
         )
-        # compressed files end with a checksum of their content
-        tail = b"" if plain or file.version or file.unsplittable else _read_range(file, max(file.size - 64, 0), 64)
+        tail = b""
+        if not (plain or file.version or file.unsplittable):
+            count = TAIL_BYTES if codec == "none" else 64  # compressed files end with a checksum of their content
+            tail = _read_range(file, max(file.size - count, 0), count)
     return [InputFile(file, codec, file.size, checksum=zlib.crc32(tail), is_plain=plain)]
 
 
