@@ -84,3 +84,4 @@ class LinesSource(LineSource[LinesOptions]):
     default_batch_records = 4 * BATCH_RECORDS  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")
     log_modes = FileSource.modes
+    recurring_share = 0.5  # each log may have a line such as "started"

@@ -25,12 +25,14 @@ class UnreadSegments(NamedTuple):
     """`new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
 
     `cut_files`: the names of the files whose last line was read before it was complete.
+    `entry_ids`: for each file that begins with what a run has read, the id that it had then.
     """
 
     new: list[Segment]
     replaced: list[Segment]
     seen_files: dict[str, Any]
     cut_files: list[str]
+    entry_ids: dict[str, str]
 
 
 def find_unread_segments(
@@ -40,8 +42,8 @@ def find_unread_segments(
     to_position: OffsetToPosition,
 ) -> UnreadSegments:
     """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
-    result = UnreadSegments([], [], {}, [])
     entry_ids = {input_file.id: name for input_file in inputs if (name := _find_seen_entry_id(input_file, seen_files))}
+    result = UnreadSegments([], [], {}, [], entry_ids)
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None

@@ -10,7 +10,7 @@ The plan fixes how much of a plain file is read. A shard never reads past its `e
 
 New data. The plan of an incremental or range run saves how far each file is read. The next run reads the new files, and
 what was appended to the others. So a row that comes late is collected whatever its date. If a file was replaced, the
-next incremental run reads it again and keeps the rows above the cursor. It warns if rows are collected again.
+next incremental run reads it again and keeps the rows above the cursor. It warns if rows may repeat.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ import contextlib
 import functools
 import itertools
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
@@ -56,7 +56,7 @@ from collect_node.plugin.values import infer_type
 from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
-from plugins.files.reading.repeated_records import RecordSamples
+from plugins.files.reading.repeated_records import RecordSamples, Repetition
 from plugins.files.reading.replaced_results import SinkFolders
 from plugins.files.reading.seen_files import UnreadSegments, find_unread_segments
 from plugins.files.reading.shards import (
@@ -83,6 +83,7 @@ from plugins.files.stores.inputs import (
     build_file_changed_error,
     find_input,
     has_partial_line,
+    hash_text,
     inspect_file,
     list_inputs,
     translate_read_errors,
@@ -126,8 +127,6 @@ SCHEMA_SAMPLE_BYTES = 1 << 20
 """Bytes from which the plan infers types, in all files together. They take about 50 ms."""
 SCHEMA_SAMPLE_PLACES = 8
 """If there are fewer files than this, the sample comes from several places in each."""
-MIN_SAMPLED_RECORD_BYTES = 32
-"""A smaller record counts as this large in a sample, because it takes as long to compare."""
 MANY_FILES = 100
 """From this number on, opening all files takes a noticeable part of a small copy."""
 MAX_SEEN_FILES = 100_000
@@ -459,6 +458,8 @@ class FileSource(Source[FileOptionsT]):
     """Whether even a local file may block a reader for long."""
     log_modes: frozenset[str] = frozenset()
     """The modes in which a local file is read while a program has it open, because logs have this format."""
+    recurring_share = 0.0
+    """The share of a file's records that may be in the next file too without being duplicates."""
 
     def __init__(self) -> None:
         self._exit_stack = contextlib.ExitStack()
@@ -735,7 +736,7 @@ class FileSource(Source[FileOptionsT]):
             return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
         seen_files = request.source_state
         unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
-        new, replaced, file_entries, cut_files = unread
+        new, replaced, file_entries, cut_files, _ = unread
         self._check_compacted_files(request, new)
         self.source_state = file_entries | self._warn_of_repeated_rows(request, inputs, unread)
         for name in cut_files:
@@ -779,36 +780,37 @@ class FileSource(Source[FileOptionsT]):
     def _warn_of_repeated_rows(
         self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments
     ) -> dict[str, Any]:
-        """Warn if rows are collected again, unless all sinks upsert. Returns entries for `source_state`."""
+        """Warn if rows may be collected again, unless all sinks upsert. Returns entries for `source_state`."""
         folders = SinkFolders(self._location, inputs, request.source_state)
         entries = folders.make_entries()
         if request.all_sinks_upsert:
             return entries
         has_cursor = request.since is not None or request.range is not None
-        problems = [
-            f"{manifest}: files that were collected have been replaced, so their rows are collected again"
-            for manifest in folders.find_replaced_results(unread, has_cursor=has_cursor)
-        ]
-        if unread.new or unread.replaced:
-            samples = RecordSamples(inputs, request.source_state, unread, self._read_head)
-            entries |= samples.make_entry()
-            if not problems and (name := samples.find_repeating_file(has_cursor=has_cursor)):
-                problems.append(f"{name} repeats rows of a file that it has replaced, so they are collected again")
-        for problem in problems:
-            self.context.warn(f"{problem}; to avoid duplicates, copy in full or upsert by a key")
-        return entries
+        manifests = [*folders.find_replaced_results(unread, has_cursor=has_cursor)]
+        for manifest in manifests:
+            self.context.warn(
+                f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
+                "avoid duplicates, copy in full or upsert by a key"
+            )
+        samples = RecordSamples(
+            request.source_state, unread, read_chunks=self._read_chunks, identify_origin=self._identify_origin
+        )
+        if not manifests:
+            repetition = samples.find_repetition(has_cursor=has_cursor, min_share=self.recurring_share)
+            if repetition is not None:
+                self.context.warn(_describe_repetition(repetition, is_replaced=repetition.segment in unread.replaced))
+        return entries | samples.make_entry()
 
-    def _read_head(self, segment: Segment, size: int) -> list[Record]:
-        """Return the records in the first `size` bytes of the file of a segment, with all their fields."""
-        whole = msgspec.structs.replace(segment, start=None)
-        field = self.options.file_field
-        with (
-            contextlib.suppress(Permanent),  # the shard of that file reports it
-            contextlib.closing(self._open_segment(whole, None, "", self._column_flags)) as reader,
-        ):
-            records = reader.read_chunk(size // MIN_SAMPLED_RECORD_BYTES, size).records
-            return [record | {field: segment.input_file.label} for record in records] if field else records
-        return []
+    def _read_chunks(self, segment: Segment) -> Generator[tuple[list[Record], int], None, None]:
+        with contextlib.closing(self._open_segment(segment, None, "", self._column_flags)) as reader:
+            while (chunk := reader.read_chunk(BATCH_RECORDS, 1 << 20)).scanned:
+                yield chunk.records, chunk.size
+
+    def _identify_origin(self, input_file: InputFile) -> str:
+        """Identify the values that the path of a file adds to its records."""
+        label = input_file.label if self.options.file_field else ""
+        values = parse_partition_path(input_file) if self.options.hive_partitioning else {}
+        return hash_text(repr((label, values)))
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)
@@ -949,6 +951,19 @@ class FileSource(Source[FileOptionsT]):
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"
         return build_file_changed_error(f"path {self.options.path!r}", change)
+
+
+def _describe_repetition(repetition: Repetition, *, is_replaced: bool) -> str:
+    name = repetition.segment.input_file.name
+    if repetition.has_equal_records:
+        problem = f"{name} has rows that equal those of a replaced or removed file; unless they are new, they are"
+    else:
+        problem = (
+            f"{name} is read from its start, and could not be compared with a replaced or removed file, as there are "
+            "too many rows or files; rows may be"
+        )
+    remedy = "set a cursor field" if is_replaced else "set file_field to tell the rows of different files apart"
+    return f"{problem} collected again; to avoid duplicates, copy in full, upsert by a key, or {remedy}"
 
 
 def _append_to_columns(records: Sequence[Record], columns: collections.defaultdict[str, list[Any]]) -> None:

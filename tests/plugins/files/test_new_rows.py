@@ -1,13 +1,19 @@
 """Runs that follow each other: each row of growing, new and replaced files is collected once."""
 
 import gzip
+import json
 import os
+import random
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import duckdb
 import msgspec
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
 import pytest
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
@@ -175,9 +181,124 @@ async def test_a_rewritten_file_warns_only_if_it_repeats_rows(tmp_path: Path, ki
         exported = export_rows(tmp_path / name, ids)
         assert await task.run() == exported
         if ids not in only_new_rows:
-            assert task.warnings.pop().startswith(f"{name} repeats rows of a file that it has replaced")
+            assert task.warnings.pop().startswith(f"{name} has rows that equal those of a replaced or removed file")
         assert await task.run() == []
         assert not task.warnings
+
+
+@pytest.fixture
+def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A plan compares about 500 rows."""
+    monkeypatch.setattr("plugins.files.reading.repeated_records.MAX_READ_BYTES", 16 << 10)
+    monkeypatch.setattr("plugins.files.reading.repeated_records.MIN_FILE_BYTES", 0)
+
+
+def write_export(path: Path, ids: Iterable[int]) -> None:
+    table = pa.table({"id": pa.array([*ids], pa.int64())})
+    path.parent.mkdir(exist_ok=True)
+    if path.suffix == ".parquet":
+        pq.write_table(table, path)
+    elif path.suffix == ".jsonl":
+        path.write_text("".join(f"{json.dumps(row)}\n" for row in table.to_pylist()))
+    else:
+        with pa.output_stream(path) as stream:
+            pyarrow.csv.write_csv(table, stream)
+
+
+@pytest.mark.usefixtures("small_limit")
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("keeps_name", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "suffix"), [(CsvSource, "csv"), (CsvSource, "csv.gz"), (JsonlSource, "jsonl"), (ParquetSource, "parquet")]
+)
+async def test_no_row_is_collected_twice_without_a_warning(
+    tmp_path: Path, kind: Any, suffix: str, keeps_name: bool, seed: int
+) -> None:
+    """Each export has some of the rows of the one before, and new ones. An empty one may come between them."""
+    rng = random.Random(f"{seed} {suffix} {keeps_name}")
+    task = FileTask(tmp_path, kind, path=f"export-*.{suffix}", min_age=0)
+    file = tmp_path / f"export-all.{suffix}"
+    sink = set[str]()
+    old: list[int] = []
+    for day in range(1, 11):
+        count = rng.choice([0, 0, min(1, len(old)), rng.randint(0, len(old)), len(old)])
+        kept = rng.choice([old[:count], old[len(old) - count :], rng.sample(old, count)])
+        new = [day * 10_000 + number for number in range(rng.randint(1, rng.choice([5, 200, 1500])))]
+        rows = kept + new
+        rows = rng.choice([rows, new + kept, sorted(rows, reverse=True), rng.sample(rows, len(rows))])
+        for step, export in enumerate(rng.choice([[rows], [rows], [[], rows]])):
+            file.unlink(missing_ok=True)
+            if not keeps_name:
+                file = tmp_path / f"export-{day:02d}{step}.{suffix}"
+            write_export(file, export)
+            task.warnings.clear()
+            collected = await task.run()
+        repeats = not sink.isdisjoint(collected)
+        sink.update(collected)
+        assert sink >= set(map(str, rows))
+        if repeats:
+            assert task.warnings
+        elif max(len(old), len(rows)) <= 400:
+            assert not task.warnings
+        else:
+            assert all("may be collected again" in warning for warning in task.warnings)
+        old = rows
+
+
+@pytest.mark.parametrize("first_id", [4900, 4999, 5000])
+async def test_the_sample_covers_the_rows_that_were_appended(tmp_path: Path, first_id: int) -> None:
+    file, task = tmp_path / "a.jsonl", FileTask(tmp_path, JsonlSource, path="a.jsonl", min_age=0)
+    for ids in (range(3000), range(5000), range(6000, first_id - 1, -1)):
+        write_export(file, ids)
+        await task.run()
+    assert len(task.warnings) == (first_id < 5000)
+
+
+async def test_a_parquet_file_that_is_replaced_by_one_of_the_same_size_is_read(tmp_path: Path) -> None:
+    file, task = tmp_path / "a.parquet", FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
+    sizes = set()
+    for number in (1, 2):
+        write_export(file, [number])
+        sizes.add(file.stat().st_size)
+        assert await task.run() == [str(number)]
+    assert len(sizes) == 1
+
+
+async def test_a_replaced_file_without_a_sample_is_reported(tmp_path: Path) -> None:
+    task = FileTask(tmp_path, path="*.csv", min_age=0)
+    for number in range(70):
+        write_export(tmp_path / f"{number:02d}.csv", [number])
+    await task.run()
+    write_export(tmp_path / "01.csv", [100, 1])
+    assert await task.run() == ["100", "1"]
+    assert "may be collected again" in task.warnings.pop()
+
+
+@pytest.mark.usefixtures("small_limit")
+@pytest.mark.parametrize(("name", "file_field"), [("{}.csv", "file"), ("day={}/a.csv", "")])
+async def test_large_files_whose_path_is_in_their_rows_cause_no_warning(
+    tmp_path: Path, name: str, file_field: str
+) -> None:
+    task = FileTask(tmp_path, path="**/*.csv", file_field=file_field, min_age=0)
+    for day in range(2):
+        write_export(tmp_path / name.format(day), range(1000))
+        assert len(await task.run()) == 1000
+        (tmp_path / name.format(day)).unlink()
+    assert not task.warnings
+
+
+@pytest.mark.usefixtures("small_limit")
+@pytest.mark.parametrize("runs_between", [False, True])
+async def test_large_logs_are_rotated_and_expire_without_a_warning(tmp_path: Path, runs_between: bool) -> None:
+    log, task = tmp_path / "app.log", FileTask(tmp_path, JsonlSource, path="app.log*", min_age=0)
+    for day in range(5):
+        write_file(log, "".join(f'{{"id": "{day} {number}"}}\n' for number in range(1000)))
+        assert len(await task.run()) == 1000
+        log.rename(tmp_path / f"app.log-2024010{day}")
+        (tmp_path / f"app.log-2024010{day - 2}").unlink(missing_ok=True)
+        if runs_between:
+            assert await task.run() == []
+    assert not task.warnings
 
 
 @pytest.mark.parametrize("remedy", [{"field": "id"}, {"all_sinks_upsert": True}])
