@@ -81,6 +81,8 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
     - `sealed_error`: the reason for `error`, which the main mesh has encrypted for itself.
     - `stopped`: each table of a change stream that the sink has stopped -> the reason, encrypted in the same way.
+    - `mask_keys`: each secret with which the site has hashed the rows of the sink -> a salted, slow hash of its value.
+      It is the same at all sites that have the same value.
     """
 
     records: int = 0
@@ -96,6 +98,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     notice_at: float | None = None
     sealed_error: str = ""
     stopped: dict[str, str] = {}
+    mask_keys: dict[str, str] = {}
 
 
 class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):

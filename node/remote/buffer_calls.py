@@ -13,6 +13,7 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
 
     `task`: the id in the main mesh. `local_task`, `generation`, `run`: those of the site's own task.
     `definition`: the generation of the assignment, and the hash of the stream's settings.
+    `keeps_rows`: see `JobPlugins.keeps_deleted_rows`.
     """
 
     task: str
@@ -22,6 +23,16 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     shard: str
     definition: tuple[int, str]
+    keeps_rows: bool
+
+
+class UsedKey(msgspec.Struct, frozen=True, array_like=True):
+    """The mask key with which the rows of a table were hashed. See `KeyBinding` for the fields."""
+
+    table: str
+    secret: str
+    reset: int
+    check_value: str
 
 
 class ShardState(msgspec.Struct, frozen=True, array_like=True):
@@ -33,11 +44,15 @@ class ShardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenedShard(msgspec.Struct, array_like=True):
-    """`is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows."""
+    """`is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows.
+
+    `mask_keys`: those of the rows that the sink will have together with the rows of this shard.
+    """
 
     state: ShardState
     buffer_bytes: int
     is_reload: bool
+    mask_keys: list[UsedKey]
 
 
 class OpenBuffer(Call[OpenedShard], name="buffer.open"):
@@ -63,6 +78,7 @@ class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
     weight: int = 0
     has_action: bool = False
     only_announces: bool = False
+    mask_keys: list[UsedKey] = []
 
 
 class BufferAnswer(msgspec.Struct, array_like=True):

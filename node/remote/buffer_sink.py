@@ -1,7 +1,8 @@
 """The sink of a task that the main mesh has assigned to this site. It commits into the buffer of the node."""
 
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -41,17 +42,27 @@ _PATIENCE = 10 * 365 * 86_400.0
 """Seconds. A shard waits for its buffer however long that takes."""
 
 
+@dataclass
+class BufferFacts:
+    """What a job has learned from `OpenedShard`. It adds to `mask_keys`, by table and secret; a commit stores them."""
+
+    is_reload: bool = False
+    mask_keys: dict[tuple[str, str], calls.UsedKey] = field(default_factory=dict)
+
+
 class BufferSink(Sink[Any], Flushable):
     """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.site_buffer`.
 
-    `on_reload`: called by `open` if the run belongs to a reload; see `OpenedShard`.
+    `facts`: filled in by `open`. `keeps_rows`: see `BufferedShard`.
     """
 
     typed = True
 
-    def __init__(self, job: Job, ask: Ask | None, table: Mapping[str, Any], on_reload: Callable[[], None]) -> None:
+    def __init__(
+        self, job: Job, ask: Ask | None, table: Mapping[str, Any], *, facts: BufferFacts, keeps_rows: bool
+    ) -> None:
         self._job = job
-        self._on_reload = on_reload
+        self._facts = facts
         self._ask = ask
         self._shard = calls.BufferedShard(
             task=table["task"],
@@ -61,6 +72,7 @@ class BufferSink(Sink[Any], Flushable):
             run=job.sink_run,
             shard="",
             definition=(table.get("generation", 0), job.stream.identity if job.stream else ""),
+            keeps_rows=keeps_rows,
         )
         self._stored = calls.ShardState()
         self._is_full = False
@@ -100,8 +112,8 @@ class BufferSink(Sink[Any], Flushable):
         opened = await self._call_node(call)
         self._stored = stored = opened.state
         self._commit_bytes = opened.buffer_bytes // _COMMITS_IN_BUFFER
-        if opened.is_reload:
-            self._on_reload()
+        self._facts.is_reload = opened.is_reload
+        self._facts.mask_keys = {(used.table, used.secret): used for used in opened.mask_keys}
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
@@ -155,7 +167,7 @@ class BufferSink(Sink[Any], Flushable):
         await self._commit_entry(replace(self._pending, to=state))
 
     async def _commit_entry(self, commit: calls.BufferCommit) -> None:
-        commit = replace(commit, expected=self._stored.position)
+        commit = replace(commit, expected=self._stored.position, mask_keys=[*self._facts.mask_keys.values()])
         call = calls.AppendBuffer(self._shard, self._entry, self._offset, bytes(self._frames), commit)
         answer = await self._call_node(call)
         self._begin_entry()

@@ -9,6 +9,7 @@ it are the same in both lists, because the winner may rename the fields that it 
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -87,6 +88,15 @@ def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[P
         else:
             steps += [*_list_missing_steps(steps, loser[:index]), step]
     return steps + _list_missing_steps(steps, loser)
+
+
+def get_mask_secret(step: PluginTable) -> str:
+    """Return the name of the secret with which a transform hashes; "" if there is none."""
+    return step["mask_key"]["secret"] if step["plugin"] == "fields" and step.get("mask_key") else ""
+
+
+def list_mask_secrets(steps: Iterable[PluginTable]) -> list[str]:
+    return sorted({*map(get_mask_secret, steps)} - {""})
 
 
 def has_unknown_masks(transforms: list[PluginTable]) -> bool:

@@ -75,7 +75,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, mask_record, mask_secrets, replace_surrogates
 from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
-from node.remote.buffer_sink import BufferSink
+from node.remote.buffer_sink import BufferFacts, BufferSink
 from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import deletes_rows, get_program_name, has_keys_in_all_sinks
@@ -241,7 +241,7 @@ class JobPlugins:
         )
         if self.captures_changes:
             self.spec = choose_change_modes(self.spec, host.registry)
-        self._is_reload = False
+        self.buffer_facts = BufferFacts()
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
         self.has_duplicate_keys = False
@@ -265,6 +265,8 @@ class JobPlugins:
         if plugins.key.task == self.key.task:  # a comparison derives the plugins of another task
             plugins._binder = self.binder
             plugins._sink_facts = self._sink_facts
+            if plugins.stream_name == self.stream_name:
+                plugins.buffer_facts = self.buffer_facts
         return plugins
 
     @property
@@ -366,7 +368,8 @@ class JobPlugins:
             )
         table = self.spec.sink[index]
         if self.writes_to_buffer:
-            return BufferSink(self.job, self._host.ask, table, self._note_reload)
+            keeps_rows = self.keeps_deleted_rows(index)
+            return BufferSink(self.job, self._host.ask, table, facts=self.buffer_facts, keeps_rows=keeps_rows)
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
             await self._refuse_own_tables(table)
@@ -378,9 +381,6 @@ class JobPlugins:
             if sink is not None:
                 return sink
         return await self._initialize_sink(table)
-
-    def _note_reload(self) -> None:
-        self._is_reload = True
 
     async def read_sink_content(self, index: int) -> SinkContent:
         """Describe what a destination holds, without changing it."""
@@ -613,12 +613,12 @@ class JobPlugins:
 
     def _build_change_context(self) -> ChangeContext:
         changes = build_change_context(self.job, self.spec, self.registry)
-        earlier = self.job.earlier_tables if self._is_reload else None
+        earlier = self.job.earlier_tables if self.buffer_facts.is_reload else None
         return msgspec.structs.replace(
             changes,
             admit_table=self.binder.admit_table,
             explain_unmasking=self.binder.explain_unmasking,
-            is_reload=self._is_reload,
+            is_reload=self.buffer_facts.is_reload,
             earlier_tables=msgspec.convert(earlier or {}, dict[str, TableState]),
         )
 

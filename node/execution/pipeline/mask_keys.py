@@ -10,6 +10,7 @@ A binding has a salted, slow hash of the key of a `hash` mask, and is kept in `B
 
 The identity in a sink gets the bindings before the first row is written. So they outlive a report that a node could not
 send before it died, and they serve a command or a task that does not have the state of the copy.
+A site cannot read its sink. Its buffer stores the keys with each commit instead, and they count before any binding.
 
 Invariant: the hashes that a task has made with one secret since a table was last replaced all have the same key.
 """
@@ -22,8 +23,9 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
-from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
+from node.remote.buffer_calls import UsedKey
+from node.spec.masks import get_mask_secret, list_mask_secrets
 from node.spec.streams import find_last_reset, list_all_transforms
 from plugins.changes.stops import MASK_KEY_CODE
 
@@ -71,7 +73,7 @@ def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
     """Bind the keys of a run without a plan. Warn if it continues rows of which neither mesh nor sink has a binding."""
     if not is_resumed:
         bind_run_keys(plugins)
-    elif plugins.job.resume is None:
+    elif plugins.job.resume is None and not plugins.writes_to_buffer:
         for secret in _list_secrets(plugins):
             if not _list_known(plugins, plugins.stream_name, secret):
                 plugins.warn(
@@ -98,10 +100,15 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
             inherited = _select_of_table(_list_known(plugins, "", secret), job.generation, reset)
         else:
             inherited = _select_of_run(known, job.sink_run if published is None else published or letter_run)
-        if not all(binding.has_key(key) for binding in of_table or inherited):
+        buffered = _select_of_buffer(plugins, table, secret, reset)
+        expected = buffered or _select_before_reload(plugins, known, reset) or of_table or inherited
+        if not all(binding.has_key(key) for binding in expected):
             raise _explain_changed_key(plugins, table, secret)
-        if job.letter_runs and job.passed[batch.end - 1] > step and _keeps_rows(plugins):
-            _check_masked_letter(known, letter_run, key)
+        if job.letter_runs and job.passed[batch.end - 1] > step:
+            _check_masked_letter(plugins, known, letter_run, key)
+        if plugins.writes_to_buffer and not buffered:
+            check_value = _compute_check_value(key, _derive_salt(plugins))
+            plugins.buffer_facts.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
         if _keeps_rows(plugins) and not of_table:
             _bind_table_key(plugins, table, secret, key, reset)
         if job.letters and not plugins.follows_log:  # the sink then names the replay as its published run
@@ -153,18 +160,13 @@ def _list_known(plugins: JobPlugins, table: str, secret: str) -> list[KeyBinding
 
 def _list_secrets(plugins: JobPlugins) -> list[str]:
     steps = list_all_transforms(plugins.spec) if plugins.follows_log else plugins.spec.transform
-    return sorted({*map(_get_secret_name, steps)} - {""})
-
-
-def _get_secret_name(table: PluginTable) -> str:
-    """Return the name of the secret with which a transform hashes; "" if there is none."""
-    return table["mask_key"]["secret"] if table["plugin"] == "fields" and table.get("mask_key") else ""
+    return list_mask_secrets(steps)
 
 
 def _iter_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], table: str) -> Iterator[tuple[int, str, str]]:
     """Yield the index of each transform that may hash a field of this table, and the name and value of its secret."""
     for index, (step, transform) in enumerate(zip(plugins.spec.transform, transforms, strict=True)):
-        if (secret := _get_secret_name(step)) and (not table or _hashes_table(plugins, transform, table)):
+        if (secret := get_mask_secret(step)) and (not table or _hashes_table(plugins, transform, table)):
             yield index, secret, transform.options.mask_key
 
 
@@ -197,6 +199,22 @@ def _select_of_table(known: Sequence[KeyBinding], generation: int, reset: int) -
     return [binding for binding in own if binding.reset == reset]
 
 
+def _select_of_buffer(plugins: JobPlugins, table: str, secret: str, reset: int) -> list[KeyBinding]:
+    used = plugins.buffer_facts.mask_keys.get((table, secret))
+    if used is None or used.reset < reset:
+        return []
+    return [KeyBinding(secret=secret, salt=_derive_salt(plugins), check_value=used.check_value, run="")]
+
+
+def _select_before_reload(plugins: JobPlugins, known: Sequence[KeyBinding], reset: int) -> list[KeyBinding]:
+    """A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the last one."""
+    generations = [binding.generation for binding in known if binding.generation is not None]
+    earlier = [generation for generation in generations if generation < plugins.job.generation]
+    if not (earlier and plugins.buffer_facts.is_reload and _keeps_rows(plugins)):
+        return []
+    return _select_of_table(known, max(earlier), reset)
+
+
 def _select_of_run(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
     return _select_latest([binding for binding in known if binding.generation is None], run)
 
@@ -208,9 +226,10 @@ def _select_latest(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
     return [binding for binding in earlier if binding.run == latest]
 
 
-def _check_masked_letter(known: Sequence[KeyBinding], run: str, key: str) -> None:
+def _check_masked_letter(plugins: JobPlugins, known: Sequence[KeyBinding], run: str, key: str) -> None:
     """Raise Permanent if a dead letter of this run has the hashes of another key. It may outlive a full refresh."""
-    for binding in _select_latest([binding for binding in known if binding.generation is not None], run):
+    of_tables = [binding for binding in known if binding.generation is not None]
+    for binding in _select_latest(of_tables, run) if _keeps_rows(plugins) else _select_of_run(known, run):
         if not binding.has_key(key):
             raise Permanent(
                 f"a dead letter of run {run} was masked with an earlier value of the mask_key {binding.secret}, so "
@@ -233,8 +252,14 @@ def _bind_table_key(plugins: JobPlugins, table: str, secret: str, key: str, rese
 
 
 def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> KeyBinding:
-    salt = hashlib.blake2b(plugins.job.key.task.encode(), digest_size=8).hexdigest()
+    salt = _derive_salt(plugins)
     return KeyBinding(secret=secret, salt=salt, check_value=_compute_check_value(key, salt), run=run)
+
+
+def _derive_salt(plugins: JobPlugins) -> str:
+    """All sites of a task use its id in the main mesh, which can then compare their keys."""
+    task = plugins.spec.sink[0]["task"] if plugins.writes_to_buffer else plugins.job.key.task
+    return hashlib.blake2b(task.encode(), digest_size=8).hexdigest()
 
 
 def _record_binding(plugins: JobPlugins, table: str, binding: KeyBinding) -> None:

@@ -498,7 +498,7 @@ def _summarize_report(report: TaskReport) -> object:
     """Return the parts of a report whose change is sent at once. The start and the end of each run are not."""
     backlog = report.backlog
     state = "scheduled" if report.state == "running" else report.state
-    delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None)
+    delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None, backlog.mask_keys)
     problems = (len(report.warnings), bool(report.dead_letters), *backlog.stopped, *report.stopped)
     return report.task, state, report.last_run, report.code, problems, delivery
 

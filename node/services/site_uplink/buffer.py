@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from collect_node.platform.files import configure_sqlite
 from node.problems import build_refusal
-from node.remote.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
+from node.remote.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState, UsedKey
 from node.remote.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
 from state.storage.durable import replace_file
@@ -78,12 +78,16 @@ class Entry(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class ResumeState(msgspec.Struct):
-    """What a restored site takes over. `shards`: None if too large. `is_replay`: the commit is of another run."""
+    """What a restored site takes over. `shards`: None if too large. `is_replay`: the commit is of another run.
+
+    `mask_keys`: see `Log`.
+    """
 
     definition: Definition
     run: SiteRun
     shards: dict[str, ShardState] | None
     is_replay: bool
+    mask_keys: list[UsedKey] = []
 
 
 class LocalRun(msgspec.Struct):
@@ -104,6 +108,8 @@ class Log(msgspec.Struct, kw_only=True):
     `refreshes`: the full refreshes that the user had asked for when this generation began.
     `is_reload_due`, `is_reload`: the next generation of the site's task, or the current one, is a reload.
     `seen_reloads`: those that the user had asked for. `gap_generation`: see `ReportLogGap`.
+    `mask_keys`: those of the rows that the sink has once the log is delivered. `staged_keys`: those of `run`, if it
+    replaces these rows when it is published.
 
     Delivery. `head`, `sequence`, `published`, `delivered`: the id and the number of the last commit that the sink has
     confirmed, the last run that it has published, and the run of that commit. `sink_generation`: the newest that it has
@@ -129,6 +135,8 @@ class Log(msgspec.Struct, kw_only=True):
     is_reload: bool = False
     seen_reloads: int = 0
     gap_generation: int | None = None
+    mask_keys: list[UsedKey] = []
+    staged_keys: list[UsedKey] = []
 
     head: str = ""
     sequence: int = 0
@@ -149,6 +157,13 @@ class Log(msgspec.Struct, kw_only=True):
     refused: int = 0
     notice: str = ""
     notice_at: float | None = None
+
+    def is_staged(self, shard: BufferedShard) -> bool:
+        """Check whether the run of a shard replaces all rows when it is published. A replay never does."""
+        return not shard.keeps_rows and self.run is not None and self.run.name == shard.run
+
+    def list_mask_keys(self, shard: BufferedShard) -> list[UsedKey]:
+        return self.staged_keys if self.is_staged(shard) else self.mask_keys
 
 
 class Buffer:
@@ -247,6 +262,7 @@ class Buffer:
         if not log.is_reload or log.generation < 0:
             log.generation = max(log.generation, log.sink_generation - log.offsets[0]) + 1
             log.has_begun = False
+            log.mask_keys = []
         log.run = None
         log.has_published = False
         self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
@@ -269,6 +285,8 @@ class Buffer:
             if log_key == key:
                 self._discard_uncommitted(key, shard)
         log.run, log.replay = (log.run, new) if is_replay else (new, log.replay)
+        if not is_replay:
+            log.staged_keys = []
 
     def _rename_run(self, key: LogKey, log: Log, name: str) -> None:
         assert log.run is not None
@@ -326,6 +344,7 @@ class Buffer:
                 size += len(call.data)
             if commit:
                 self._write_position(key, shard.run, shard.shard, commit.to)
+                _add_mask_keys(log, shard, commit.mask_keys)
             if commit and size:
                 fields = {name: getattr(commit, name) for name in ("records", "weight", "has_action")}
                 self._add_commit(key, log, run, replace(_build_entry(run, "commit"), id=entry, size=size, **fields))
@@ -340,6 +359,7 @@ class Buffer:
         with self.change_log(key) as log:
             if (run := self._require_run(log, shard)).is_published:
                 return
+            log.mask_keys = log.list_mask_keys(shard)
             if run.run.number or run.run.replaces or not log.has_published:
                 run = self._add_commit(key, log, run, _build_entry(run, "commit"))
                 holds_back_deletes = run.run.replaces and not replaces
@@ -374,7 +394,9 @@ class Buffer:
     def _seal_state(self, key: LogKey, log: Log, run: LocalRun) -> bytes:
         if log.run is None or log.definition is None:
             return b""
-        state = ResumeState(log.definition, log.run.run, {}, is_replay=run.name != log.run.name)
+        state = ResumeState(
+            log.definition, log.run.run, {}, is_replay=run.name != log.run.name, mask_keys=log.mask_keys
+        )
         if log.run.run.task_mode == "incremental":
             query = "SELECT sum(length(value)) FROM positions WHERE task = ? AND stream = ? AND run = ?"
             (size,) = self._db.execute(query, (*key, log.run.name)).fetchone()
@@ -488,6 +510,7 @@ class Buffer:
             log.stale_generation = log.local_generation
             log.replay = None
             log.definition = state.definition if state else None
+            log.mask_keys = state.mask_keys if state else []
             log.notice = notice.format(records=f"{records:,}")
             log.notice_at = time.time()
 
@@ -518,6 +541,14 @@ _REBASED_FIELDS = (
 
 def _build_entry(run: LocalRun, kind: Literal["commit", "publish"]) -> Entry:
     return Entry(id=secrets.token_hex(16), kind=kind, run=run.run, local_run=run.name, at=time.time())
+
+
+def _add_mask_keys(log: Log, shard: BufferedShard, keys: list[UsedKey]) -> None:
+    merged = {(used.table, used.secret): used for used in (*log.list_mask_keys(shard), *keys)}
+    if log.is_staged(shard):
+        log.staged_keys = [*merged.values()]
+    else:
+        log.mask_keys = [*merged.values()]
 
 
 def _replace_run(log: Log, run: LocalRun) -> bool:

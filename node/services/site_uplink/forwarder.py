@@ -23,6 +23,7 @@ from collect_node.plugin import Source
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.exact_json import from_json
 from collect_node.schema.sites import Assignment, Backlog
+from collect_node.schema.spec import TaskSpec
 from node.calls import handles
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.execution.host.plugin_calls import StoreDeadLetters
@@ -32,12 +33,14 @@ from node.remote import buffer_calls as calls
 from node.remote import deliveries as wire
 from node.remote.session_calls import SessionOutput
 from node.remote.streams import encode_frame
+from node.remote.traits import build_buffer_table
 from node.service import ServiceHost
 from node.services.site_uplink import recovery
 from node.services.site_uplink.buffer import BUFFER_FILE, Buffer, Entry, Log, LogKey
 from node.services.site_uplink.recovery import Verdict
 from node.services.site_uplink.sending import Link, Sender, build_begin, iter_frames
-from node.spec.streams import matches_stream
+from node.spec.masks import list_mask_secrets
+from node.spec.streams import list_all_transforms, matches_stream
 from sharding.ownership import NO_TOKEN
 from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable
@@ -226,7 +229,8 @@ class Forwarder:
             if discarded:
                 notice = f"the task was created again, so the site has discarded {discarded:,} undelivered records"
                 await self._call_buffer(buffer.update_log, key, notice=notice, notice_at=time.time())
-            return calls.OpenedShard(state, self._limit, buffer.logs[key].is_reload)
+            log = buffer.logs[key]
+            return calls.OpenedShard(state, self._limit, log.is_reload, log.list_mask_keys(shard))
         finally:
             self._has_new_log.set()
             if before and before.local_generation != shard.generation and key in self._deliveries:
@@ -634,6 +638,11 @@ def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:
     return f"collect run {assigned[0].name if assigned else 'TASK'} --site SITE"
 
 
+def _has_mask_keys(assignment: Assignment) -> bool:
+    spec = msgspec.convert(assignment.spec | {"sink": [build_buffer_table(assignment)]}, TaskSpec)
+    return bool(list_mask_secrets(list_all_transforms(spec)))
+
+
 def _add_remedy(
     failure: DeliveryFailed, assigned: tuple[Assignment, str] | None, stream: str, log: Log, *, replayable: bool
 ) -> DeliveryFailed:
@@ -643,7 +652,7 @@ def _add_remedy(
     if recovery.can_reload(log):
         refresh = f" To read all rows again and keep the others in the sink, run `{command} --reload`.{refresh}"
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
-    if failure.code == "sink-foreign" and assigned and b'"mask_key":' in msgspec.json.encode(assigned[0].spec):
+    if failure.code == "sink-foreign" and assigned and _has_mask_keys(assigned[0]):
         accept += f". {recovery.UNKNOWN_MASK_KEY}"
     return DeliveryFailed(
         f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed
@@ -667,6 +676,20 @@ def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str
     )
 
 
+def _merge_mask_keys(logs: list[Log]) -> dict[str, str]:
+    """Leave out the streams that the task had only before it started over.
+
+    A secret has several values while the tables are refreshed one by one.
+    """
+    newest = max((log.definition[:2] for log in logs if log.definition), default=None)
+    values: dict[str, set[str]] = {}
+    for log in logs:
+        if log.definition and log.definition[:2] == newest:
+            for used in log.mask_keys:
+                values.setdefault(used.secret, set()).add(used.check_value)
+    return {secret: " ".join(sorted(check_values)) for secret, check_values in values.items()}
+
+
 def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
     """The data of a task is as old as that of its oldest log with entries."""
 
@@ -681,6 +704,7 @@ def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
         delivered_records=sum(log.delivered_records for _, log, _ in logs),
         delivered_at=max(log.delivered_at or 0 for _, log, _ in logs) or None,
         refused=sum(log.refused for _, log, _ in logs),
+        mask_keys=_merge_mask_keys([log for _, log, _ in logs]),
     )
     if failures := [(stream, failure) for stream, _, failure in logs if failure]:
         stream, failure = max(failures, key=lambda item: item[1].blocked)

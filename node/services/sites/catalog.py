@@ -31,6 +31,8 @@ from node.remote.traits import describe_sink
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.sites.records import SiteRecord, TaskNotice, TaskNotices
+from node.spec.masks import list_mask_secrets
+from node.spec.streams import list_all_transforms
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import CommandSites, Delete, Pause, ReplaceSpec, Resume
@@ -86,6 +88,7 @@ class SiteTaskEntry:
         self.id = notice.task
         self.spec = msgspec.json.decode(copy.spec, type=TaskSpec)
         self.name = self.spec.name or self.id
+        self.mask_secrets = list_mask_secrets(list_all_transforms(self.spec))
         self.roots = copy.roots
         self.origin = copy.origin
         self._site_spec = {key: value for key, value in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}

@@ -185,7 +185,20 @@ class SiteRoutes:
             invitation.warnings.append("only a site on this host can reach this address; for others, set sites.bind")
         if body.replace and before is None:
             invitation.warnings.append(f"there was no site {site.name} to replace, so this is a new one")
+        if before is not None:
+            invitation.warnings += self._list_mask_key_warnings(before)
         return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})
+
+    def _list_mask_key_warnings(self, before: SiteRecord) -> list[str]:
+        """A webhook or a queue cannot tell a new computer that it has records from the old one."""
+        return [
+            f"with an empty data directory, the site cannot check that the mask_key {secret} of {task.name} is "
+            "unchanged; give it the same value as before, or equal values get different hashes"
+            for report in self._sightings.get(before.name, before.invitation).report.tasks
+            if (task := self._catalog.tasks.get(report.task))
+            for secret in task.mask_secrets
+            if secret in report.backlog.mask_keys
+        ]
 
     def _list_replacement_losses(self, before: SiteRecord | None) -> list[Loss]:
         """Describe the backlog that a site's old computer has reported. That it is silent is why it is replaced."""

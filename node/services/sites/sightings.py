@@ -6,6 +6,7 @@ what other nodes have received since it last asked. It also does so regularly, s
 
 import asyncio
 import contextlib
+import itertools
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -31,6 +32,7 @@ PAGE_BYTES = 1 << 20
 MAX_TEXT = 1000
 MAX_WORD = 64
 MAX_WARNINGS = 5
+MAX_SECRETS = 64
 MAX_NUMBER = 1 << 50
 _TEXT_FIELDS = frozenset({"error", "notice", "warnings"})
 
@@ -89,6 +91,9 @@ def _sanitize_fields(struct: S) -> S:
                 setattr(struct, name, MAX_NUMBER if value > 0 else 0)
             case list() if value:
                 setattr(struct, name, [_sanitize_text(text, MAX_TEXT) for text in value[:MAX_WARNINGS]])
+            case dict() if name == "mask_keys":
+                items = itertools.islice(value.items(), MAX_SECRETS)
+                setattr(struct, name, {secret[:MAX_TEXT]: check_value[:MAX_WORD] for secret, check_value in items})
             case msgspec.Struct():
                 _sanitize_fields(value)
     return struct

@@ -10,6 +10,7 @@ from collect_node.site_status import choose_status
 from node.core.task_view import format_timestamp
 from node.services.sites.catalog import SiteTaskEntry, TaskCatalog
 from node.services.sites.directory import SiteDirectory
+from node.services.sites.mask_keys import MaskKeyComparison
 from node.services.sites.problems import find_problems, insert_name
 from node.services.sites.records import SiteRecord
 from node.services.sites.sightings import Sighting, Sightings
@@ -36,10 +37,25 @@ class SiteViews:
     def describe_sites(self, tenant: str | None = None, task_ids: Collection[str] | None = None) -> list[Site]:
         """Describe the sites by name. `task_ids`: only the sites that run one of these tasks, with only those."""
         records = (site for _, site in sorted(self._directory.records.by_key.items()) if tenant in (None, site.tenant))
-        sites = (self.describe_site(site, task_ids) for site in records)
+        keys = self._compare_mask_keys()
+        sites = (self._describe_site(site, task_ids, keys) for site in records)
         return [site for site in sites if task_ids is None or site.tasks]
 
-    def describe_site(self, site: SiteRecord, task_ids: Collection[str] | None = None) -> Site:
+    def describe_site(self, site: SiteRecord) -> Site:
+        return self._describe_site(site, None, self._compare_mask_keys())
+
+    def _compare_mask_keys(self) -> MaskKeyComparison:
+        keys = MaskKeyComparison()
+        if not any(entry.mask_secrets for entry in self._catalog.tasks.values()):
+            return keys
+        for _, site in sorted(self._directory.records.by_key.items()):
+            for report in self._sightings.get(site.name, site.invitation).report.tasks:
+                entry = self._catalog.tasks.get(report.task)
+                if report.backlog.mask_keys and entry and entry.is_assigned_to(site) and not site.revoked:
+                    keys.add_site(entry, site.name, report.backlog.mask_keys)
+        return keys
+
+    def _describe_site(self, site: SiteRecord, task_ids: Collection[str] | None, keys: MaskKeyComparison) -> Site:
         seen = self._sightings.get(site.name, site.invitation)
         now = time.time()
         report = seen.report
@@ -50,6 +66,8 @@ class SiteViews:
             for entry in sorted(entries, key=lambda entry: entry.name)
             if task_ids is None or entry.id in task_ids
         ]
+        for task in tasks:
+            task.warnings += keys.list_warnings(task)
         last_seen = max(seen.seen_at, site.enrolled)
         described = Site(
             name=site.name,

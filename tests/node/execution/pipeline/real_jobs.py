@@ -12,6 +12,7 @@ import msgspec
 
 from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schema, Transform, Type
 from collect_node.schema.spec import TaskSpec
+from node.calls import Ask
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
@@ -68,7 +69,7 @@ def use_fields(**options: Any) -> dict[str, Any]:
 class RealTask:
     """A task with one shard. `folder` is the root of its files."""
 
-    def __init__(self, folder: Path, *, cadence: Cadence | None = None, **spec: Any) -> None:
+    def __init__(self, folder: Path, *, cadence: Cadence | None = None, ask: Ask | None = None, **spec: Any) -> None:
         registry = Registry.from_entry_points()
         registry.add("transform", "opaque", OpaqueTransform)
         self._spec = msgspec.json.encode(msgspec.convert(spec, TaskSpec))
@@ -81,6 +82,7 @@ class RealTask:
             metrics=PluginCounters().get_metrics,
             log=lambda *_, **__: None,
             cadence=cadence or Cadence(),
+            ask=ask,
         )
 
     async def run_shard(self, **fields: Any) -> JobReport:

@@ -50,6 +50,31 @@ async def test_each_problem_raises_an_alert_that_resolves(node: RunningNode) -> 
         await wait_until(are_resolved, "the alerts are resolved")
 
 
+async def test_a_site_with_another_mask_key_has_a_warning(node: RunningNode) -> None:
+    async def report_keys(**check_values: str) -> list[str]:
+        for name, check_value in check_values.items():
+            backlog = Backlog(mask_keys={"MASK": check_value, "FORGED": name})
+            report = TaskReport(task=task.id, state="scheduled", backlog=backlog)
+            await sites[name].sync(SiteReport(at=time.time(), tasks=[report]))
+        return [name for name in sites if (await client.get_site(name)).problems]
+
+    async with AsyncClient(node.url) as client:
+        await client.change_settings({"sites.offline_after": 3600})
+        mask = {"plugin": "fields", "mask": {"card": "hash"}, "mask_key": {"secret": "MASK"}}
+        task = await client.submit_task(build_task("cards", {"has": "cards"}, transform=[mask]))
+        sites = {name: await join_site(client, name, has="cards") for name in ("lyon", "metz", "nantes")}
+        await sites["nantes"].wait_for_assignment("cards")
+        assert await report_keys(lyon="a", nantes="b") == ["lyon", "nantes"]
+        assert await report_keys(metz="a") == ["nantes"]
+        [symptom] = find_site_symptoms([await client.get_site("nantes")])
+        assert symptom.rule == "site_warning"
+        assert "the mask_key MASK has another value than at lyon, metz" in str(symptom)
+        assert "`collect run cards --site nantes --full-refresh`" in str(symptom)
+        assert await report_keys(nantes="a") == []
+        invitation = await client.add_site("nantes", replace=True)
+        assert "cannot check that the mask_key MASK of cards is unchanged" in str(invitation.warnings)
+
+
 def test_many_sites_share_one_alert_that_can_be_stored() -> None:
     problems = [SiteProblem(status="offline", text="offline"), SiteProblem(status="warning", text='😀"' * 5000)]
     sites = [Site(name=f"shop-{number}", state="offline", problems=problems) for number in range(200)]
