@@ -98,7 +98,8 @@ class ExactValues:
         self._exact = {name: _list_exact_values(values, self._fields[name]) for name, values in self._originals.items()}
         self._records = _build_records(self._exact, given.records)
         self._indexes = {id(record): index for index, record in enumerate(self._records)}
-        self._restored: set[str] = set()
+        self._unaffected: set[str] = set()
+        """The fields that have their original values again, or that were merely dropped."""
         self.batch = replace(given, records=self._records, origins=range(len(self._records)))
 
     def remove_refused_record(self, error: RecordError) -> RecordError:
@@ -137,16 +138,18 @@ class ExactValues:
             else:
                 field = replace(self._fields[name], nullable=self._fields[name].nullable or None in originals)
                 columns[name] = originals
-                self._restored.add(name)
+                self._unaffected.add(name)
             fields.append(field)
+        if not changed:  # otherwise the values of a dropped field may have moved into another one
+            self._unaffected.update(self._fields)
         key = result.schema.key
         if not (columns.keys() >= set(key) and changed.isdisjoint(key) and _has_unique_rows(key, columns, origins)):
             key = ()
         return replace(result, records=_build_records(columns, result.records), schema=Schema(tuple(fields), key))
 
     def list_changed_fields(self) -> list[Field]:
-        """Return the given fields that did not get their original values back from `restore_types`."""
-        return [field for name, field in self._fields.items() if name not in self._restored]
+        """Return the given fields whose parsed values may be in the result of `restore_types`."""
+        return [field for name, field in self._fields.items() if name not in self._unaffected]
 
     def _find_original(self, record: Any) -> Any:
         index = self._indexes.get(id(record))

@@ -62,6 +62,16 @@ def test_a_function_that_changes_json_with_a_repeated_key_is_reported() -> None:
     assert [name for name in ("changed", "kept") if f"{name}: a JSON object that repeats" in result] == ["changed"]
 
 
+@pytest.mark.parametrize(("statement", "is_lost"), [("del row['doc']", False), ("row['body'] = row.pop('doc')", True)])
+def test_a_function_that_only_drops_json_with_a_repeated_key_is_not_reported(statement: str, *, is_lost: bool) -> None:
+    run_sql("shop.db", "CREATE TABLE t (id integer PRIMARY KEY, doc json)")
+    run_sql("shop.db", """INSERT INTO t VALUES (1, '{"a":1,"a":2}')""")
+    Path("f.py").write_text(f"def run(row):\n    {statement}\n    return row\n")
+    result = str(read_result("shop.db", "copy.db", "--transform", "f.py:run"))
+    assert run_sql("copy.db", "SELECT * FROM t") == [(1, '{"a":2}') if is_lost else (1,)]
+    assert ("repeats a key" in result) == is_lost
+
+
 def test_an_edit_is_noticed_also_after_a_failed_copy() -> None:
     Path("t.csv").write_text("id,name\n1,a\n")
     read_result("t.csv", "copy.db")
