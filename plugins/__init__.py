@@ -44,7 +44,6 @@ Several plugins share these:
     table_names  qualifies the names of tables with their schemas, and matches them against patterns
     definitions  compares the views, indexes and column types of a copy with those of its source
     mysql_json  spells the numbers in JSON so that MySQL does not round them
-    duplicate_keys  finds JSON objects that repeat a key
     row_security  makes the rows that PostgreSQL would hide an error
     formats    parses dates and numbers that are not in the standard form
     json_batches  converts the values of a batch to their JSON form

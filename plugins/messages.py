@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 import msgspec
 
 from collect_node.plugin import Record, RecordError, Rejected
+from collect_node.plugin.duplicate_keys import DuplicateKey, has_lost_member
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
-from plugins.duplicate_keys import DuplicateKey, has_lost_member
 
 MessageFormat = Annotated[
     Literal["json", "text"],

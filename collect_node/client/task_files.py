@@ -43,7 +43,7 @@ def _embed_manifest(task: Any, folder: Path) -> Any:
     source = task.get("source") if isinstance(task, dict) else None
     if not isinstance(source, dict) or source.get("plugin") != "airbyte":
         return task
-    from collect_node.plugin.embedded import MAX_EMBEDDED_BYTES, embed_file, is_embedded
+    from collect_node.schema.embedded import MAX_EMBEDDED_BYTES, embed_file, is_embedded
 
     for option in ("manifest", "components"):
         path = source.get(option)

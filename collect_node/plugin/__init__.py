@@ -19,8 +19,9 @@
     testing       the contract suite, for the tests of your plugin; `table_suite` adds that for table sinks
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
-The node and the client share `functions`, which calls a user's function, `packing`, which encodes values for another
-process, and `embedded`, which stores a small file in an option.
+`duplicate_keys` finds JSON objects that repeat a key.
+The node and the client share `functions`, which calls a user's function, and `packing`, which encodes values for
+another process.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform

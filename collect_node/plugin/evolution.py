@@ -13,6 +13,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a text key that any other column respells      is counted; a dead letter if its batch has both spellings
     a wider column that respells the stored text keys   is reported
     a text column in the user's JSON column        is parsed
+    JSON that repeats a key, if its column parses it   keeps the last value of that key, and is counted
     a new field `Id` beside the user's column `id`    stops the stream
     a zero date that the sink cannot hold          becomes null, and is counted
     "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
@@ -37,6 +38,7 @@ from msgspec.structs import replace
 from collect_node.plugin import types
 from collect_node.plugin.context import PluginContext
 from collect_node.plugin.data import Batch, Columns, Record
+from collect_node.plugin.duplicate_keys import parses_json_text, report_duplicate_keys
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.types import Field, Schema, Type
@@ -322,6 +324,8 @@ class SchemaEvolution:
             if self.get_column(name).name != name:
                 self._count_other_spelling(name, fields.get(name), sum(value is not None for value in values))
         self._report_changed_values()
+        parsed = [field for name, field in fields.items() if parses_json_text(field.type, self.get_column(name).type)]
+        report_duplicate_keys(batch.records, parsed, self._context.count_changed_values)
         return converted
 
     def _require_distinct_columns(self, names: Collection[str]) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from collect_node.plugin.embedded import extract_file, is_embedded
 from collect_node.schema.connectors import ConnectorDetails
+from collect_node.schema.embedded import extract_file, is_embedded
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS

@@ -7,8 +7,8 @@ are left out, or the next run would treat them as finished.
 from typing import Annotated, Any
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
-from collect_node.plugin.embedded import extract_file, is_embedded
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.schema.embedded import extract_file, is_embedded
 from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.process import Invocation, ProgramProcess
 from plugins.bridges.source import (

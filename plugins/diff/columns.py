@@ -23,6 +23,7 @@ import pyarrow.compute as pc
 from collect_node.plugin import JsonText, Type, arrow, times, types
 from collect_node.plugin.arrow_values import INFINITE_TIMES
 from collect_node.plugin.copies import StoredCopy
+from collect_node.plugin.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -32,7 +33,6 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
-from plugins.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""

@@ -18,8 +18,8 @@ from xml.etree import ElementTree as ET
 
 import msgspec
 
+from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
-from plugins.duplicate_keys import has_all_members, has_duplicate_keys
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
 _Constant = Callable[[str], Any]

@@ -8,8 +8,8 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
-from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient

@@ -8,10 +8,10 @@ import msgspec
 
 from collect_node.plugin import Permanent, Record, Schema, times
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin.duplicate_keys import DuplicateKey, parse_unique_json
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.values import convert_value
 from plugins.avro import AvroSchema
-from plugins.duplicate_keys import DuplicateKey, parse_unique_json
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row
 from plugins.kafka.registry import HEADER_BYTES, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record

@@ -23,6 +23,7 @@ from bson.int64 import Int64
 from bson.objectid import ObjectId
 
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts, may_hold_json_text
 from collect_node.plugin.evolution import (
     MAX_FIELDS,
     RESPELLED_KEY,
@@ -33,7 +34,6 @@ from collect_node.plugin.evolution import (
 )
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
-from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
 
 NATIVE = ("mongodb", "bson")
@@ -171,6 +171,9 @@ class DocumentEncoder:
             for field in schema.fields
             if field.name not in types and _needs_conversion(field, records)
         }
+        named = {path.partition(".")[0] for path in types}
+        self._named_json = [field.name for field in schema.fields if field.name in named and may_hold_json_text(field)]
+        """The fields whose JSON text may be parsed for the option `types`."""
         self.changed: Counter[tuple[str, str]] = Counter()
 
     def encode_record(self, record: Record, finish: Callable[[Record], Record] | None = None) -> bytes:
@@ -178,13 +181,23 @@ class DocumentEncoder:
 
         `finish` changes the document after its values have their BSON types.
         """
-        for path, name in self._types.items():
-            record = _convert_at_path(record, path.split("."), functools.partial(convert_named_value, path, name))
+        if self._types:
+            record = self._convert_named_values(record)
         try:
             document = {name: self._encode_field(name, value) for name, value in record.items()}
             return bson.encode(finish(document) if finish else document)
         except (BSONError, OverflowError, TypeError, RecursionError) as error:
             raise ValueError(str(error)) from None
+
+    def _convert_named_values(self, given: Record) -> Record:
+        record = given
+        for path, name in self._types.items():
+            record = _convert_at_path(record, path.split("."), functools.partial(convert_named_value, path, name))
+        for name in self._named_json:
+            count = count_duplicate_keys(iter_json_texts([given.get(name)]))
+            if count and (lost := count - count_duplicate_keys(iter_json_texts([record[name]]))):
+                self.changed[name, DUPLICATE_KEY] += lost
+        return record
 
     def check_key(self, record: Record, key: Sequence[str]) -> None:
         """Raise ValueError if a key would be cut, or respelled as an integer. Count the other respelled keys."""

@@ -58,6 +58,12 @@ class _JsonAsText(sa.types.UserDefinedType[str]):
         return (lambda text: text and respell_numbers(text)) if get_system(dialect) == "mysql" else None
 
 
+class _JsonbAsText(_JsonAsText):
+    """The `jsonb` of PostgreSQL."""
+
+    cache_ok = True
+
+
 _PORTABLE_TYPES: dict[str, Any] = {
     "boolean": sa.Boolean(), "int64": sa.BigInteger(), "float64": sa.Double(), "date": sa.Date(),
     "binary": sa.LargeBinary(), "text": sa.UnicodeText(),
@@ -77,7 +83,7 @@ def adjust_column(column: sa.Column[Any], dialect: sa.Dialect) -> None:
     elif isinstance(column.type, sa.String):  # otherwise it names the collation in a CAST, which Firebird refuses
         column.type.collation = None
     elif isinstance(column.type, sa.JSON):
-        column.type = _JsonAsText()
+        column.type = _JsonbAsText() if type(column.type).__name__ == "JSONB" else _JsonAsText()
     elif type(column.type).__name__ == "FBBIGINT":  # otherwise it casts parameters to 32 bits
         column.type = sa.BigInteger()
     elif type(column.type).__name__ == "FBBLOB":
@@ -183,6 +189,12 @@ def find_rounded_documents(column: Field, values: Sequence[Any]) -> dict[int, st
             except ValueError as error:
                 reasons[index] = f"{column.name}: {error}"
     return reasons
+
+
+def drops_duplicate_keys(column: Field) -> bool:
+    """Check whether JSON text is parsed on its way into a column: by `dump_value`, or by the database."""
+    is_binary = column.native in (("mysql", _JsonAsText.__name__), ("postgresql", _JsonbAsText.__name__))
+    return is_binary or (column.type.kind in types.NESTED_KINDS and "json" in str(column.type))
 
 
 def is_multiple(value: dt.datetime | dt.time, microseconds: int) -> bool:

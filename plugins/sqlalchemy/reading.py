@@ -14,9 +14,9 @@ from typing import Any
 import sqlalchemy as sa
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Since
+from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
-from plugins.duplicate_keys import report_duplicate_keys
 from plugins.option_decoding import find_nearest_name
 from plugins.sqlalchemy.columns import (
     adjust_column,

@@ -34,6 +34,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.journal import RunEntry, TableChange
@@ -157,6 +158,9 @@ class Writer:
         if batch.records and not typed:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
+        for field, column in typed.items():
+            if columns.drops_duplicate_keys(column) and (count := count_duplicate_keys(iter_json_texts(values[field]))):
+                self._context.count_changed_values(field, DUPLICATE_KEY, count)
         chunk = build_chunk([*typed.values()], [values[name] for name in typed])
         chunk.deleted = [
             number

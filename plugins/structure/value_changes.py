@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin import Field
-from plugins.duplicate_keys import has_duplicate_keys
+from collect_node.plugin.duplicate_keys import has_duplicate_keys
 from plugins.sql.database import Database
 
 _OFFSET = re.compile(r":\d\d(\.\d*)? ?[+-][0:]*[1-9][\d:]*\s*$")

@@ -13,7 +13,7 @@ import copy
 import datetime as dt
 import functools
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,6 +33,7 @@ from collect_node.plugin import (
     Type,
 )
 from collect_node.plugin.data import TransformNames, list_batch_fields
+from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -45,7 +46,6 @@ from collect_node.plugin.ordering import NUMBER
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
-from plugins.duplicate_keys import report_duplicate_keys
 from plugins.files.reading.casts import get_domain
 from plugins.transforms.expressions.syntax import Expressions, parse_expressions
 from plugins.transforms.hash_texts import list_hash_texts
@@ -323,6 +323,8 @@ class FieldsTransform(Transform[FieldsOptions]):
         metadata = {"{load_time}": context.load_time, "{run}": context.run}
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
         self._now = context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
+        self._changed: dict[tuple[str, str], int] = {}
+        """How many values of the current batch were changed, by field and reason."""
         self._step = self._build_expression_step(options.expressions)
         self.runs_in_thread = self._step is not None
         self._narrowed = functools.lru_cache(maxsize=16)(self._build_narrowed)
@@ -346,7 +348,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             return None
         from plugins.transforms.expressions.step import ExpressionStep
 
-        return ExpressionStep(expressions, self._now, self._cast_input)
+        return ExpressionStep(expressions, self._now, self._cast_input, self._note_changed)
 
     def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
         """Apply `types` to a field that an expression reads."""
@@ -382,8 +384,24 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
+        self._changed.clear()
+        result = self._change_batch(batch)
+        for (name, reason), count in self._changed.items():
+            self.context.count_changed_values(name, reason, count)
+        return result
+
+    def _note_changed(self, name: str, reason: str, count: int) -> None:
+        """Do not add the counts: several steps may parse the same values, and the row path repeats the steps."""
+        self._changed[name, reason] = max(count, self._changed.get((name, reason), 0))
+
+    def _note_hashed_json(self, records: Sequence[Record], schema: Schema) -> None:
+        """JSON is parsed before it is hashed, so a text that repeats a key gets the hash of another one."""
+        hashed = [field for field in schema.fields if self.options.mask.get(field.name) == "hash"]
+        report_duplicate_keys(records, hashed, self._note_changed)
+
+    def _change_batch(self, batch: Batch) -> Batch:
         parsed = [field for field in batch.schema.fields if self.options.flatten or field.name in self.options.types]
-        report_duplicate_keys(batch.records, parsed, self.context.count_changed_values)
+        report_duplicate_keys(batch.records, parsed, self._note_changed)
         if isinstance(batch.records, Columns) and not self.options.flatten and batch.origins is None:
             from plugins.transforms.columns import ERRORS
 
@@ -447,6 +465,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         names, fault = self._names(tuple(table.column_names))
         if fault or not names:
             return None
+        self._note_hashed_json(Columns(table), schema)
         declared = schema.index_fields()
         output = {new: table[old] for old, new in names}
         for old, new in names:
@@ -487,6 +506,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         seen = inputs.values()
         if self._step:
             inputs, schema = self._step.apply_to_records(inputs, schema, errors)
+        self._note_hashed_json([*inputs.values()], schema)
         declared = schema.index_fields()
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         for old in self._changes:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
-from plugins.duplicate_keys import DUPLICATE_KEY
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
 from plugins.http.fetch import REDIRECT_STATUSES, HttpRequest

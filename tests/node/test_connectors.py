@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from collect_node.client.task_files import load_tasks
-from collect_node.plugin.embedded import MAX_BYTES, embed_file, extract_file
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease
+from collect_node.schema.embedded import MAX_BYTES, embed_file, extract_file
 from node.execution.host.installer import InstallError, _check_code_refused
 from node.execution.host.programs import ProgramRules, Programs, check_release
 from node.spec.connector_config import check_connector_config

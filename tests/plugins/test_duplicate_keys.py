@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Columns, JsonText, PluginContext, build_schema
 from collect_node.plugin.context import Program
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.bridges.lines import ExecSource
-from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.http.source import HttpSource

@@ -31,6 +31,7 @@ from collect_node.plugin import (
     TableError,
 )
 from collect_node.plugin.changes import TABLE
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
@@ -86,6 +87,9 @@ class DeadLetters:
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
             raise TableError(batch.stream, f"record {index + 1} of a batch: {reason}", code=code)
+        with contextlib.suppress(RecursionError):
+            if isinstance(record, dict) and count_duplicate_keys(iter_json_texts([record])):
+                reason += f"; in this dead letter, {DUPLICATE_KEY}"
         letter = DeadLetter(
             shard=self._shard,
             stream=batch.stream,

@@ -49,6 +49,7 @@ from collect_node.plugin.context import (
     WriteReport,
 )
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
@@ -92,7 +93,6 @@ from node.spec.streams import (
 )
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.credentials.renewal import Renewable
-from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.net import NetworkRules
 from plugins.option_decoding import (
     HOST_REMEDY,

@@ -8,12 +8,12 @@ import msgspec
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from collect_node.plugin.data import EncodedRows, list_batch_fields
+from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys
 from node.execution.pipeline.transform_thread import TransformThread
-from plugins.duplicate_keys import report_duplicate_keys
 from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
 

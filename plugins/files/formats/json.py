@@ -15,10 +15,10 @@ from typing import IO, Annotated, Any
 import msgspec
 
 from collect_node.plugin import Permanent, Rejected
+from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
-from plugins.duplicate_keys import has_all_members, has_duplicate_keys
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment

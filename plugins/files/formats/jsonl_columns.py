@@ -16,8 +16,8 @@ import pyarrow.compute as pc
 
 from collect_node.plugin import Field, types
 from collect_node.plugin.arrow import to_arrow_type
+from collect_node.plugin.duplicate_keys import has_escaped_colon
 from collect_node.plugin.exact_json import from_json, has_long_numbers
-from plugins.duplicate_keys import has_escaped_colon
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column
 

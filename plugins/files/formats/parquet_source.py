@@ -26,7 +26,7 @@ from collect_node.plugin import (
     Stream,
     Type,
 )
-from plugins.duplicate_keys import count_arrow_duplicate_keys
+from collect_node.plugin.duplicate_keys import count_arrow_duplicate_keys
 from plugins.files.reading.lines import build_boundaries, split_evenly
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (

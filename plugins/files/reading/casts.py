@@ -8,10 +8,10 @@ from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
 from collect_node.plugin import Field, ordering, parse_type, types
+from collect_node.plugin.duplicate_keys import DuplicateKey, parse_unique_json
 from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
 from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
 from plugins import formats
-from plugins.duplicate_keys import DuplicateKey, parse_unique_json
 
 ColumnType = Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"]
 DOMAINS: dict[str, int] = {

@@ -49,11 +49,11 @@ from collect_node.plugin import (
     ordering,
     types,
 )
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.evolution import MAX_FIELDS
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
-from plugins.duplicate_keys import DUPLICATE_KEY
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
 from plugins.files.reading.repeated_records import RecordSamples, Repetition

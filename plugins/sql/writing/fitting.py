@@ -30,10 +30,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.context import SITE
 from collect_node.plugin.data import EncodedRows
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.values import to_json_value
-from plugins.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
@@ -192,7 +192,7 @@ class TableFitter(SinkPart):
             if fitted.table is not None and field.name in fitted.table.column_names:
                 values = fitted.table[field.name].to_pylist()
             if count := count_duplicate_keys(values):
-                fitted.changed[field.name, DUPLICATE_KEY] += count
+                fitted.changed[field.name, DUPLICATE_KEY] = count  # for an array, the evolution has counted them too
 
     async def _restrict_site_fields(
         self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]

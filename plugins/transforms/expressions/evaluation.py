@@ -35,7 +35,7 @@ from plugins.transforms.expressions.inputs import (
     group_rows,
     to_arrow_type,
 )
-from plugins.transforms.expressions.syntax import Expression
+from plugins.transforms.expressions.syntax import ANY_KEY, Expression
 from plugins.transforms.expressions.trees import InvalidExpression
 
 MAX_EXPLAINED_ROWS = 50
@@ -126,6 +126,16 @@ class Evaluator:
         if fields[0].inferred:
             outputs = [[*map(to_json_value, values)] for values in outputs]
         return Results(outputs, fields, errors)
+
+    def find_json_keys(self, results: Results) -> dict[str, set[str]]:
+        """Return the keys that were looked up in each input, if it is JSON. The JSON form of a result needs all."""
+        keys: dict[str, set[str]] = {}
+        for index, expression in enumerate(self._expressions):
+            field = results.fields[0 if self._are_conditions else index]
+            if used := {ANY_KEY} if field.inferred and "json" in str(field.type) else expression.json_keys:
+                for name in expression.inputs:
+                    keys.setdefault(name, set()).update(used)
+        return keys
 
     def _evaluate_parts(self, columns: Mapping[str, InputColumn], count: int) -> Results:
         """Evaluate each expression alone. Together, their inputs could have very many combinations of types."""

@@ -11,7 +11,7 @@ its padding, which its database ignores too.
 
 import contextlib
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -19,6 +19,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from collect_node.plugin import Field, JsonText, Record, Type, arrow, types
+from collect_node.plugin.duplicate_keys import (
+    count_arrow_duplicate_keys,
+    count_duplicate_keys,
+    iter_json_texts,
+    may_hold_json_text,
+)
 from collect_node.plugin.values import (
     ZERO_DATE,
     build_converter,
@@ -45,6 +51,8 @@ _WIDER_TYPES = {
 }
 """In DuckDB, a `tinyint` times 100 would overflow, and so would a difference of unsigned numbers."""
 _CLASS_TYPES = {type(None): types.NULL, str: types.TEXT, bool: types.BOOLEAN, float: types.FLOAT64}
+_PLAIN_KEY = re.compile(r"\w+", re.ASCII)
+_ESCAPED_WORD_CHARACTER = r"\\u00(3\d|[4-7])"
 _ISO_INTERVAL = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?\d+(?:\.\d+)?)S)?)?"
 )
@@ -81,6 +89,27 @@ class InputColumn(NamedTuple):
         field = self.field
         return field is not None and field.inferred and field.type.kind == "text" and not field.null_texts
 
+    def count_duplicate_keys(self, keys: Collection[str]) -> int:
+        """Count the JSON texts that repeat a key, perhaps one of these. SQL also reads a text column as JSON."""
+        values = self.values
+        if not isinstance(values, list):
+            if values.type not in (pa.string(), pa.json_()):
+                return count_arrow_duplicate_keys(values)
+            texts = values.cast(pa.string())
+        else:
+            is_nested = self.field and self.field.type.children and may_hold_json_text(self.field)
+            strings = iter_json_texts(values) if is_nested else (value for value in values if isinstance(value, str))
+            texts = pa.array([text.encode(errors="replace") for text in strings], pa.large_binary()).cast(pa.string())
+        return count_duplicate_keys(_select_suspects(texts, keys).to_pylist())
+
+
+def _select_suspects(texts: Any, keys: Collection[str]) -> Any:
+    """Keep the texts that may repeat one of these keys. To parse all would take far longer than the expression."""
+    if not all(map(_PLAIN_KEY.fullmatch, keys)):
+        return texts.filter(pc.match_substring(texts, "{"))
+    patterns = [_ESCAPED_WORD_CHARACTER, *(f'"{key}".*"{key}"' for key in keys)]
+    return texts.filter(pc.match_substring_regex(texts, "(?s)" + "|".join(patterns)))
+
 
 def _has_wide_decimal(source: Type) -> bool:
     return (source.precision or 0) > MAX_DIGITS or any(_has_wide_decimal(child.type) for child in source.children)
@@ -108,6 +137,12 @@ def read_record_column(records: Sequence[Record], declared: Mapping[str, Field],
     if "." not in name:
         return _strip_padding(InputColumn([record.get(name) for record in records], declared.get(name)))
     return InputColumn([_read_member(record, name) for record in records], _find_member_field(declared, name))
+
+
+def list_opened_columns(declared: Mapping[str, Field], name: str) -> list[str]:
+    """List the JSON columns that `read_record_column` parses to reach a name."""
+    outers = {outer: _find_member_field(declared, outer) for outer in _list_objects(name)}
+    return [outer for outer, field in outers.items() if field and field.type.kind == "json"]
 
 
 def _strip_padding(column: InputColumn) -> InputColumn:

@@ -8,19 +8,35 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, Record, Schema, types
+from collect_node.plugin.duplicate_keys import AMBIGUOUS_KEY
 from plugins.transforms.expressions.evaluation import Evaluator, Results
-from plugins.transforms.expressions.inputs import InputColumn, read_record_column, read_table_column
-from plugins.transforms.expressions.syntax import Expressions
+from plugins.transforms.expressions.inputs import (
+    InputColumn,
+    list_opened_columns,
+    read_record_column,
+    read_table_column,
+)
+from plugins.transforms.expressions.syntax import ANY_KEY, Expressions
 
 CastInput = Callable[[str, InputColumn], InputColumn]
 """Applies the option `types` to a field."""
 
 
 class ExpressionStep:
-    """The expressions of one transform in one run. `now`: the start of the run. Both methods may raise Permanent."""
+    """The expressions of one transform in one run. `now`: the start of the run. Both methods may raise Permanent.
 
-    def __init__(self, expressions: Expressions, now: dt.datetime, cast_input: CastInput) -> None:
+    `note_changed`: gets a field, a reason and a number of values. It may get the same values more than once.
+    """
+
+    def __init__(
+        self,
+        expressions: Expressions,
+        now: dt.datetime,
+        cast_input: CastInput,
+        note_changed: Callable[[str, str, int], None],
+    ) -> None:
         self._cast_input = cast_input
+        self._note_changed = note_changed
         self._names = [*expressions.computed]
         self._aliases = {name for expression in expressions.list_all() for name in expression.aliases}
         self._has_conditions = bool(expressions.conditions)
@@ -69,7 +85,10 @@ class ExpressionStep:
             if (column := read_table_column(table, declared, name)) is None:
                 return None
             columns[name] = self._cast_input(name, column)
-        return evaluator.evaluate_columns(columns, len(table))
+        if (results := evaluator.evaluate_columns(columns, len(table))) is not None:
+            for name, keys in evaluator.find_json_keys(results).items():
+                self._note_duplicate_keys(name, columns[name], keys)
+        return results
 
     def _evaluate_records(
         self, evaluator: Evaluator, records: Mapping[int, Record], schema: Schema, errors: dict[int, str]
@@ -80,7 +99,17 @@ class ExpressionStep:
         columns = {name: self._cast_input(name, read_record_column(rows, declared, name)) for name in evaluator.inputs}
         results = evaluator.evaluate_rows(columns, len(rows))
         errors |= {numbers[row]: reason for row, reason in results.errors.items()}
+        for name, keys in evaluator.find_json_keys(results).items():
+            self._note_duplicate_keys(name, columns[name], keys)
+        for name in evaluator.inputs:
+            for outer in list_opened_columns(declared, name):
+                keys = {ANY_KEY} if _has_documents(columns[name]) else {*name.removeprefix(f"{outer}.").split(".")}
+                self._note_duplicate_keys(outer, read_record_column(rows, declared, outer), keys)
         return results
+
+    def _note_duplicate_keys(self, name: str, column: InputColumn, keys: Collection[str]) -> None:
+        if count := column.count_duplicate_keys(keys):
+            self._note_changed(name, AMBIGUOUS_KEY, count)
 
     def _refuse_ambiguous_names(self, schema: Schema, present: Collection[str]) -> None:
         for name in sorted(self._aliases):
@@ -94,3 +123,7 @@ class ExpressionStep:
         fields |= {name: Field(name, types.NULL, inferred=True) for name in present if name not in fields}
         fields |= {name: replace(field, name=name) for name, field in zip(self._names, results.fields, strict=True)}
         return Schema(tuple(fields.values()), schema.key if set(schema.key).isdisjoint(self._names) else ())
+
+
+def _has_documents(column: InputColumn) -> bool:
+    return not {dict, list}.isdisjoint(map(type, column.values))

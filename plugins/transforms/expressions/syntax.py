@@ -27,6 +27,13 @@ MAX_DEPTH = 100
 """Characters, nodes and levels of one expression. The node parses it on its event loop."""
 _PLAIN_CLASSES = ("BETWEEN", "CASE", "CAST", "COLLATE", "COMPARISON", "CONJUNCTION", "CONSTANT", "LAMBDA", "OPERATOR")
 _NULL_COMPARISONS = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
+ANY_KEY = ""
+"""Stands for all keys of a JSON object."""
+_JSON_LOOKUPS = re.compile(r"->>|(array|struct)_extract|json_extract(_path|_path_text|_string)?|json_value")
+"""The functions and operators that take JSON and a path."""
+_JSON_PARSERS = re.compile(r"from_json\w*|json_(?!(array|array_length|object|pretty|quote|valid)$)\w+")
+"""The functions whose result may depend on any key."""
+_PLAIN_PATH = re.compile(r"\w+|\$(\.\w+|\[\d+\])+")
 _TOO_LARGE = ("is too long or too deeply nested", "split it over several transforms")
 
 
@@ -38,6 +45,7 @@ class Expression(NamedTuple):
         inputs: The fields of the record that it reads. A dot may lead into an object.
         aliases: The computed columns that it reads. Their expressions are part of `tree`, and their inputs of `inputs`.
         reads_clock: It uses the start of the run, as `now()` does.
+        json_keys: The keys that it may look up in the JSON text of its inputs, as `->>` does; or `ANY_KEY`.
 
     """
 
@@ -46,6 +54,7 @@ class Expression(NamedTuple):
     inputs: tuple[str, ...]
     aliases: tuple[str, ...]
     reads_clock: bool
+    json_keys: frozenset[str]
 
 
 class Expressions(NamedTuple):
@@ -201,4 +210,32 @@ def _resolve_aliases(option: str, key: str | None, tree: Node, aliases: Mapping[
         inputs=_list_inputs(resolved),
         aliases=tuple(used),
         reads_clock=any(node["class"] == CLOCK for node in iter_nodes(resolved)),
+        json_keys=frozenset(key for node in iter_nodes(resolved) for key in _list_json_keys(node)),
     )
+
+
+def _list_json_keys(node: Node) -> list[str]:
+    """List the keys that a node looks up if its operand is JSON."""
+    match node["class"]:
+        case "FUNCTION" if _JSON_LOOKUPS.fullmatch(node["function_name"].lower()):
+            paths = list_arguments(node)[1:]
+        case "OPERATOR" if _JSON_LOOKUPS.fullmatch(node["type"].lower()):
+            paths = node["children"][1:]
+        case "LAMBDA" if node.get("syntax_type") != "LAMBDA_KEYWORD":  # the operator ->
+            paths = [node["expr"]]
+        case "FUNCTION" if _JSON_PARSERS.fullmatch(node["function_name"].lower()):
+            return [ANY_KEY]
+        case "TYPE" if node["type_name"].upper() in ("MAP", "STRUCT", "VARIANT"):
+            return [ANY_KEY]
+        case _:
+            return []
+    return [key for path in paths for key in _list_path_keys(path)]
+
+
+def _list_path_keys(path: Node) -> list[str]:
+    match get_literal_kind(path):
+        case "INTEGER":
+            return []
+        case "STRING" if _PLAIN_PATH.fullmatch(text := path["literal"]["text"]):
+            return re.findall(r"\w+", re.sub(r"\[\d+\]", "", text))
+    return [ANY_KEY]

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Columns
+from collect_node.plugin.duplicate_keys import has_all_members
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.duplicate_keys import has_all_members
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
 from tests.plugins.sample_data import make_request

@@ -8,18 +8,23 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node.plugin import Columns, Field, JsonText
-from collect_node.plugin.exact_json import from_json
+from collect_node.plugin.data import Columns
+from collect_node.plugin.exact_json import JsonText, from_json
+from collect_node.plugin.types import NESTED_KINDS, NULL, Field, Type
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
 """The reason with which a source or sink counts such a value as changed."""
+AMBIGUOUS_KEY = "an expression read a JSON object that repeats a key, and sees only one value of such a key"
+"""The reason for the input of an expression, because SQL may take the first value or the last."""
 _SPACES = (b" ", b"\t", b"\r", b"\n")
 
 
 class DuplicateKey(ValueError):
+    """Parsing a JSON text would lose a value."""
+
     def __init__(self) -> None:
         super().__init__("a JSON object repeats a key, and would lose a value; correct it, or read it as text")
 
@@ -89,16 +94,31 @@ def parse_unique_json(text: str | bytes) -> Any:
     return value
 
 
+def may_hold_json_text(field: Field) -> bool:
+    """Check whether the values of a field may be `JsonText`, or contain it."""
+    return field.type.kind == "json" or (not field.inferred and "json" in str(field.type))
+
+
+def parses_json_text(own: Type, target: Type) -> bool:
+    """Check whether a conversion between two types parses the JSON objects that the first one holds as text."""
+    if own.kind == "json":
+        return target.kind in NESTED_KINDS
+    if own.kind != target.kind:
+        return "json" in str(own)
+    targets = {child.name: child.type for child in target.children}
+    return any(parses_json_text(child.type, targets.get(child.name, NULL)) for child in own.children)
+
+
 def report_duplicate_keys(
     records: Sequence[object], fields: Iterable[Field], count_changed: Callable[[str, str, int], None]
 ) -> None:
     """Count the values that these fields lose when their `JsonText` is parsed. Call it before they are."""
     for field in fields:
-        if field.type.kind != "json" and (field.inferred or "json" not in str(field.type)):
+        if not may_hold_json_text(field):
             continue
         if isinstance(records, Columns):
-            chunks = records.table[field.name].chunks if field.name in records.table.column_names else ()
-            count = sum(map(count_arrow_duplicate_keys, chunks))
+            is_present = field.name in records.table.column_names
+            count = count_arrow_duplicate_keys(records.table[field.name]) if is_present else 0
         else:
             values = [record.get(field.name) for record in records if isinstance(record, dict)]
             if field.type.kind == "json":  # do not search the documents that are parsed already
@@ -108,12 +128,16 @@ def report_duplicate_keys(
             count_changed(field.name, DUPLICATE_KEY, count)
 
 
-def count_arrow_duplicate_keys(column: "pa.Array") -> int:
+def count_arrow_duplicate_keys(column: "pa.Array | pa.ChunkedArray") -> int:
     """Count the JSON texts that repeat a key, at any depth of an Arrow array."""
+    import pyarrow as pa
+
     from collect_node.plugin.arrow_values import ColumnConverter
 
     if "arrow.json" not in str(column.type):
         return 0
+    if isinstance(column, pa.ChunkedArray):
+        return sum(map(count_arrow_duplicate_keys, column.chunks))
     return count_duplicate_keys(iter_json_texts(ColumnConverter(parse_json=False).convert_column(column)))
 
 
@@ -136,6 +160,7 @@ def rename_duplicate_keys(text: str) -> str:
 
 
 def iter_json_texts(values: Iterable[object]) -> Iterator[JsonText]:
+    """Yield the unparsed JSON values, at any depth of lists, structs and maps."""
     for value in values:
         if isinstance(value, JsonText):
             yield value
