@@ -3,6 +3,7 @@
 source         the base class: plans the shards of a run, and reads each one from a position
 shards         describes in a plan which parts of which files a shard reads
 seen_files     remembers what earlier runs have read, so that an incremental run reads only new data
+edits          finds out whether the bytes that a run has read were edited since
 published      lists the files of a sink's folder through its manifest
 repeated_records  finds the files that repeat the records of a file that they have replaced
 replaced_results  finds the folders of sinks whose files repeat rows that were collected

@@ -1,7 +1,7 @@
 """Finds what is new in a source, using the saved state of the files that earlier runs have read.
 
-An entry is `[end, content, inode]`, keyed by the id of the input file. `content` identifies what was read: the bytes up
-to `end` of a plain file, or the whole of any other.
+An entry is `[content, inode, *ReadBytes]`, keyed by the id of the input file. `content` identifies what was read: the
+bytes up to `end` of a plain file, or the whole of any other.
 
 Logs are rotated and later compressed: `app.log` becomes `app.log.1`, then `app.log.2.gz`. So a file may have its entry
 under an earlier name. The entry applies if the content matches.
@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from plugins.files.reading.edits import ReadBytes, ReadRecorder
 from plugins.files.reading.lines import find_resume_offset
 from plugins.files.reading.shards import Segment, pin_segment
 from plugins.files.stores.inputs import InputFile, compute_fingerprint, hash_content, hash_text
@@ -26,6 +27,7 @@ class UnreadSegments(NamedTuple):
 
     `cut_files`: the names of the files whose last line was read before it was complete.
     `entry_ids`: for each file that begins with what a run has read, the id that it had then.
+    `unverified_files`: the names of those among them that may have been edited, and have no checksum to tell.
     """
 
     new: list[Segment]
@@ -33,6 +35,7 @@ class UnreadSegments(NamedTuple):
     seen_files: dict[str, Any]
     cut_files: list[str]
     entry_ids: dict[str, str]
+    unverified_files: list[str]
 
 
 def find_unread_segments(
@@ -43,29 +46,33 @@ def find_unread_segments(
 ) -> UnreadSegments:
     """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
     entry_ids = {input_file.id: name for input_file in inputs if (name := _find_seen_entry_id(input_file, seen_files))}
-    result = UnreadSegments([], [], {}, [], entry_ids)
+    recorder = ReadRecorder()
+    result = UnreadSegments([], [], {}, [], entry_ids, recorder.unverified)
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None
         start: int | None = None
         is_new = seen_files and (input_file.id not in seen_files or input_file.id in moved)
+        earlier = None
         if old := entry_ids.get(input_file.id):
-            read = seen_files[old][0]
+            earlier = ReadBytes(*seen_files[old][2:])
+            read = earlier.end
             if read is None or (end is not None and end <= read):
-                if old != input_file.id:
-                    result.seen_files[input_file.id] = _make_seen_entry(input_file, end)
+                if old != input_file.id or earlier.is_outdated(input_file):
+                    recorded = recorder.record_read(input_file, read, earlier)
+                    result.seen_files[input_file.id] = _make_seen_entry(input_file, recorded)
                 continue
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None
             if input_file.is_plain and (start or 0) < read:
                 result.cut_files.append(input_file.name)
         (result.new if is_new else result.replaced).append(pin_segment(input_file, start, end))
-        result.seen_files[input_file.id] = _make_seen_entry(input_file, end)
+        result.seen_files[input_file.id] = _make_seen_entry(input_file, recorder.record_read(input_file, end, earlier))
     return result
 
 
-def _make_seen_entry(input_file: InputFile, end: int | None) -> list[Any]:
-    return [end, _identify_read_part(input_file, end), input_file.file.inode]
+def _make_seen_entry(input_file: InputFile, read: ReadBytes) -> list[Any]:
+    return [_identify_read_part(input_file, read.end), input_file.file.inode, *read]
 
 
 def _identify_read_part(input_file: InputFile, end: int | None) -> str:
@@ -81,10 +88,14 @@ def _find_seen_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) ->
     """Return the id of the entry that matches the file, or "" if there is none."""
     for name, renamed in _list_earlier_names(input_file.label):
         entry = seen_files.get(hash_text(name))
-        if not entry or (renamed and entry[2] != input_file.file.inode):
+        if not entry:
             continue
-        is_untouched = input_file.file.is_remote and name == input_file.label and entry[2] == input_file.file.inode
-        if is_untouched or entry[1] == _identify_read_part(input_file, entry[0]):
+        content, inode, *rest = entry
+        if renamed and inode != input_file.file.inode:
+            continue
+        read = ReadBytes(*rest)
+        is_untouched = input_file.file.is_remote and name == input_file.label and inode == input_file.file.inode
+        if is_untouched or (content == _identify_read_part(input_file, read.end) and not read.is_edited(input_file)):
             return hash_text(name)
     return ""
 

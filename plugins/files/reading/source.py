@@ -736,14 +736,10 @@ class FileSource(Source[FileOptionsT]):
             return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
         seen_files = request.source_state
         unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
-        new, replaced, file_entries, cut_files, _ = unread
+        new, replaced = unread.new, unread.replaced
         self._check_compacted_files(request, new)
-        self.source_state = file_entries | self._warn_of_repeated_rows(request, inputs, unread)
-        for name in cut_files:
-            self.context.warn(
-                f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
-                "may also have its beginning as a record; remove that record, and set min_age to the longest pause"
-            )
+        self.source_state = unread.seen_files | self._warn_of_repeated_rows(request, inputs, unread)
+        self._warn_of_changed_files(unread)
         if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
             raise Permanent(
                 f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; collect the next ones with "
@@ -776,6 +772,19 @@ class FileSource(Source[FileOptionsT]):
             refresh = f"turn compact off and run `{self.context.refresh_command}`"
             raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
+
+    def _warn_of_changed_files(self, unread: UnreadSegments) -> None:
+        for name in unread.cut_files:
+            self.context.warn(
+                f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
+                "may also have its beginning as a record; remove that record, and set min_age to the longest pause"
+            )
+        if unread.unverified_files:
+            self.context.warn(
+                f"{', '.join(unread.unverified_files[:5])}: written to again, and too much data to check whether rows "
+                "that were collected have been edited, so only appended rows are read, also in later runs; if rows "
+                "can be edited, copy in full"
+            )
 
     def _warn_of_repeated_rows(
         self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments

@@ -57,6 +57,8 @@ COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
 _HIDDEN_MEMBER = re.compile(r"^__MACOSX/|(?:^|/)\.(?!\.?/)")
 MAGIC_BYTES = 16
 """The first bytes of a file, which show its compression."""
+FINGERPRINT_HEAD_BYTES = 4096
+"""The first bytes of a plain file, which identify it together with its last bytes."""
 TAIL_BYTES = 64 << 10
 """The last bytes of a file without lines, which identify its content. In Parquet they hold the columns' statistics."""
 MAX_PARALLEL_REQUESTS = 16
@@ -449,7 +451,7 @@ def compute_fingerprint(input_file: InputFile, end: int) -> str:
     if input_file.file.version:
         return input_file.content_id
     with input_file.open() as stream:
-        first = stream.read(min(end, 4096))
+        first = stream.read(min(end, FINGERPRINT_HEAD_BYTES))
         stream.seek(max(end - 512, 0))
         last = stream.read(min(end, 512))
     return hashlib.blake2b(first + last, digest_size=5).hexdigest()

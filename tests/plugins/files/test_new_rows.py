@@ -1,6 +1,7 @@
 """Runs that follow each other: each row of growing, new and replaced files is collected once."""
 
 import gzip
+import itertools
 import json
 import os
 import random
@@ -262,6 +263,71 @@ async def test_a_parquet_file_that_is_replaced_by_one_of_the_same_size_is_read(t
         sizes.add(file.stat().st_size)
         assert await task.run() == [str(number)]
     assert len(sizes) == 1
+
+
+def write_version(path: Path, ids: list[int], version: int) -> None:
+    """A test can write twice within one tick of the file system's clock, so it sets the time."""
+    if path.suffix == ".parquet":
+        pq.write_table(pa.table({"id": ids}), path, compression="none", use_dictionary=False, write_statistics=False)
+    else:
+        write_export(path, ids)
+    os.utime(path, (LONG_AGO + version,) * 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [(CsvSource, "a.csv"), (JsonlSource, "a.jsonl"), (ParquetSource, "a.parquet")]
+)
+async def test_a_value_that_is_edited_without_a_change_of_length_is_collected(
+    tmp_path: Path, kind: Any, name: str
+) -> None:
+    rng = random.Random(name)
+    file, task = tmp_path / name, FileTask(tmp_path, kind, path=name, min_age=0)
+    unused = iter(range(100_000, 200_000))
+    ids = [next(unused) for _ in range(12_000)]
+    write_version(file, ids, 0)
+    sink = set(await task.run(all_sinks_upsert=True))
+    changes = [*itertools.product([False, True], repeat=2)] * 2
+    for version, (edits, appends) in enumerate(rng.sample(changes, len(changes)), 1):
+        if edits:
+            ids[rng.randrange(1000, 3000)] = next(unused)
+        appended = [next(unused)] if appends else []
+        ids += appended
+        write_version(file, ids, version)
+        collected = await task.run(all_sinks_upsert=True)
+        sink.update(collected)
+        assert sink >= {str(value) for (value,) in duckdb.sql(f"SELECT id FROM '{file}'").fetchall()}
+        if not (edits or (appends and kind is ParquetSource)):
+            assert collected == [*map(str, appended)]
+    assert not task.warnings
+
+
+async def test_a_file_that_is_too_large_for_a_checksum_is_reported_when_it_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If it keeps growing, it is reported once. If it keeps its size, each write is suspicious."""
+    monkeypatch.setattr("plugins.files.reading.edits.MAX_CHECKED_BYTES", 10_000)
+    file, task = tmp_path / "a.csv", FileTask(tmp_path, path="a.csv", min_age=0)
+    steps = [(5000, 5000, 0), (5001, 1, 1), (5002, 1, 0), (5002, 0, 1)]
+    for version, (rows, new_rows, warnings) in enumerate(steps):
+        write_version(file, [*range(rows)], version)
+        assert len(await task.run()) == new_rows
+        assert await task.run() == []
+        assert len(task.warnings) == warnings
+        assert all(warning.startswith("a.csv: written to again") for warning in task.warnings)
+        task.warnings.clear()
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_a_rotated_and_compressed_log_is_compared_as_a_whole(tmp_path: Path, is_edited: bool) -> None:
+    log, task = tmp_path / "app.log", FileTask(tmp_path, LinesSource, path="app.log*", field="id")
+    text = "".join(f"{number}\n" for number in range(5000))
+    write_file(log, text)
+    await task.run()
+    log.unlink()
+    text = text.replace("2500", "9999") if is_edited else text
+    (tmp_path / "app.log.1.gz").write_bytes(gzip.compress(f"{text}last\n".encode()))
+    assert await task.run() == ([*text.split(), "last"] if is_edited else ["last"])
+    assert await task.run() == []
 
 
 async def test_a_replaced_file_without_a_sample_is_reported(tmp_path: Path) -> None:
