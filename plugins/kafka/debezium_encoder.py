@@ -22,10 +22,11 @@ from collect_node.plugin.changes import (
     UNCHANGED,
     TableOrigin,
 )
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, may_hold_json_text
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from plugins.kafka import debezium_names as names
-from plugins.kafka.debezium_spellings import InexactValue, Spelling, choose_spelling
+from plugins.kafka.debezium_spellings import InexactValue, Spelling, choose_spelling, iter_parsed_texts
 from plugins.kafka.messages import Headers, Messages
 
 TRUNCATION_KEY = b'{"schema":null,"payload":null}'
@@ -197,10 +198,17 @@ class DebeziumEncoder:
         columns = {field.name: _list_values(records, field.name) for field in fields}
         layout = _get_layout(table._replace(required=_list_required(table, columns, records)))
         self._layouts[batch.stream] = layout
+        for field in fields:
+            if field.type.children and may_hold_json_text(field):
+                self._report_duplicate_keys(f"{batch.stream}.{field.name}", field, columns[field.name])
         images = self._encode_images(layout, columns, records, batch.stream)
         if batch.change.is_page:
             return self._encode_page(layout, images, topic)
         return self._encode_changes(layout, images, batch, topic)
+
+    def _report_duplicate_keys(self, label: str, field: Field, values: list[Any]) -> None:
+        if count := count_duplicate_keys(iter_parsed_texts(field.type, values)):
+            self._context.count_changed_values(label, DUPLICATE_KEY, count)
 
     def _render_tail(self, operation: bytes) -> bytes:
         self._written_at = now = self._written_at + 1

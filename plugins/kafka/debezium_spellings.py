@@ -6,11 +6,12 @@ import functools
 import math
 import re
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any, NamedTuple
 
-from collect_node.plugin import Field, Type, times, types
+from collect_node.plugin import Field, JsonText, Type, times, types
+from collect_node.plugin.duplicate_keys import iter_json_texts
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import build_converter, to_json_value
 from plugins.kafka import debezium_names as names
@@ -65,6 +66,15 @@ def choose_spelling(field: Field) -> Spelling:
     """Return the spelling of a column. A type that Debezium does not have becomes text or JSON."""
     system, declaration = field.native or ("", "")
     return _choose_by_type(field.type, declaration.rstrip("[]") if system == "postgresql" else "")
+
+
+def iter_parsed_texts(own: Type, values: Iterable[Any]) -> Iterator[JsonText]:
+    """Yield the JSON texts that the spelling of a type parses, because they become a part of another document."""
+    for value in values:
+        if own.kind == "list" and isinstance(value, list | tuple):
+            yield from iter_parsed_texts(own.children[0].type, value)
+        elif own.kind != "json" or not isinstance(value, JsonText):
+            yield from iter_json_texts([value])
 
 
 def _name_schema(kind: str, name: str, **more: Any) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Columns, JsonText, PluginContext, build_schema
+from collect_node.plugin.changes import ChangeStep, TableOrigin
 from collect_node.plugin.context import Program
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.testing import FolderRoots, make_context
@@ -23,6 +24,7 @@ from plugins.files.formats.parquet_source import ParquetSource
 from plugins.http.source import HttpSource
 from plugins.json_batches import to_json_batch
 from plugins.kafka.debezium_decoder import DebeziumDecoder
+from plugins.kafka.debezium_encoder import DebeziumEncoder
 from plugins.kafka.registry import SchemaRegistry, UnreadableMessage
 from plugins.kafka.source import KafkaSource
 from plugins.option_decoding import decode_options
@@ -168,3 +170,15 @@ async def test_a_change_event_of_debezium_is_rejected(run: Run) -> None:
         await decoder.decode_event(key, value.replace(b'"after":{', b'"after":{"id":0,'), ())
     with pytest.raises(UnreadableMessage, match="in its key, a JSON object repeats a key"):
         await decoder.decode_event(b'{"id":0,"id":1}', value, ())
+
+
+def test_a_change_event_for_debezium_keeps_the_text_or_counts_it(run: Run) -> None:
+    schema = build_schema(doc="json", docs="list<json>", grid="list<json>", pair="struct<doc: json, n: int64>")
+    rows = [{"doc": doc, "docs": [doc], "grid": [[doc]], "pair": {"doc": doc, "n": 1}} for doc in map(JsonText, TEXTS)]
+    origin = TableOrigin(system="postgresql", database="shop", schema="public", table="t")
+    batch = Batch("t", [row | {"_change": "insert"} for row in rows], None, 1, schema=schema)
+    encoder = DebeziumEncoder("", run.build_context(KafkaSource, {"url": "kafka://host", "topic": "t"}))
+    messages = encoder.encode_batch(replace(batch, change=ChangeStep(is_page=True, origin=origin)), "t")
+    after = json.loads(messages.values[1] or "")["payload"]["after"]
+    assert (after["doc"], after["docs"]) == (TEXTS[1], [TEXTS[1]])
+    assert run.counts == {"t.grid": 1, "t.pair": 1}

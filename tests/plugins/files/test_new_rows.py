@@ -295,7 +295,7 @@ async def test_a_value_that_is_edited_without_a_change_of_length_is_collected(
         write_version(file, ids, version)
         collected = await task.run(all_sinks_upsert=True)
         sink.update(collected)
-        assert sink >= {str(value) for (value,) in duckdb.sql(f"SELECT id FROM '{file}'").fetchall()}
+        assert sink >= {str(value) for (value,) in duckdb.execute(f"SELECT id FROM '{file}'").fetchall()}
         if not (edits or (appends and kind is ParquetSource)):
             assert collected == [*map(str, appended)]
     assert not task.warnings
