@@ -31,6 +31,7 @@ class Model:
     def __init__(self, case: Case) -> None:
         self._case = case
         self._transform = TRANSFORMS[case.transform]
+        self._has_documents = SOURCES[case.source].key_column == "_id"
         self.constants: dict[str, int] = {}
         self.cursor = 0
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
@@ -61,7 +62,7 @@ class Model:
     def choose_key(self) -> str:
         """Return the name of the key in the sink."""
         primary = "item_id" if "item_id" in self._transform.select else "id"
-        primary = "_id" if SOURCES[self._case.source].key_column == "_id" else primary
+        primary = "_id" if self._has_documents else primary
         return {"primary-key": primary, "other-key": "code", "transformed-key": "ref"}.get(self._case.key, "")
 
     def run(self, *, reads_all: bool = False) -> None:
@@ -78,7 +79,9 @@ class Model:
             FROM {self._select_source()} WHERE version > {self.cursor if case.has_cursor and not reads_all else 0}
         """)
         self._remove_rows(reads_all=reads_all)
-        if reads_all:  # a repair writes no row that is right, so such a row keeps the value of a dropped column
+        # A repair writes no row that is right, so such a row keeps the value of a dropped column.
+        # Documents have no columns to drop: a field that they lack must be NULL in the sink.
+        if reads_all and not self._has_documents:
             is_right = "key = input.key AND has_values(row, input.row) AND NOT is_deleted"
             self.db.execute(f"DELETE FROM input WHERE EXISTS (SELECT * FROM copy WHERE {is_right})")
         self.db.execute("REPLACE INTO copy (key, row) SELECT key, row FROM input WHERE is_selected AND NOT is_bad")
@@ -86,8 +89,7 @@ class Model:
 
     def _select_source(self) -> str:
         """A changed document may lack a field that the task names. No schema says that the field is gone."""
-        has_documents = self._case.follows_log and SOURCES[self._case.source].key_column == "_id"
-        lacks_field = has_documents and "email" not in self.list_source_columns()
+        lacks_field = self._case.follows_log and self._has_documents and "email" not in self.list_source_columns()
         return f"(SELECT *, NULL AS email FROM {TABLE})" if lacks_field else TABLE
 
     def _remove_rows(self, *, reads_all: bool) -> None:
