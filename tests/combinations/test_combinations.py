@@ -54,7 +54,8 @@ def test_the_sink_equals_the_model(
     report += [f"a masked value is logged: {line}" for line in re.findall(f".*{SECRET}.*", log)]
     if report:
         warnings = [line for line in log.splitlines() if "[info" not in line]
-        pytest.fail("\n\n".join([*report, "\n".join(warnings[-50:])]), pytrace=False)
+        # The faults come last, because a run that is cut off has printed only the end of each failure.
+        pytest.fail("\n\n".join(["\n".join(warnings[-50:]), *report]), pytrace=False)
 
 
 def test_the_fixed_cases_cover_every_pair_of_values() -> None:
