@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 PLACEHOLDER = "\0"
 """Marks a parameter in a statement. No database allows this character in a statement."""
 
+ROWID = "rowid"
+"""The name of SQLite's hidden key, and the `key_type` of the column that is its alias."""
+
 MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
 MAX_GROUP_TABLES = 50
@@ -175,6 +178,11 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def primary_key(self) -> tuple[str, ...]:
         return self.declared_key or (self.key if {*self.key} <= {*self.columns} else ())
+
+    @property
+    def has_rowid_key(self) -> bool:
+        """Whether it has SQLite's INTEGER PRIMARY KEY, which is unique although it is not among `indexes`."""
+        return any(column.key_type == ROWID for column in self.columns.values())
 
 
 class TableSurvey(msgspec.Struct, kw_only=True):

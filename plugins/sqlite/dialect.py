@@ -32,6 +32,7 @@ from plugins.definitions import Definitions
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
+    ROWID,
     ChangeCounter,
     Column,
     Database,
@@ -56,7 +57,6 @@ from plugins.table_names import INTERNAL_PREFIX
 
 T = TypeVar("T")
 
-ROWID = "rowid"
 MAX_ROW_BYTES = 1 << 26
 """The most bytes in one row, as for a line of a file. SQLite allows 1 GB in one value; a page with one took 7.6 GB."""
 FETCH_ROWS = 100
@@ -393,7 +393,8 @@ class Sqlite(Database):
             for _, column, _, not_null, default, key, hidden in columns
         ]
         triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
-        return WriteRules.from_rows(rows, sum(index[2] for index in indexes), triggers)
+        has_rowid_key = has_alias and any(column[5] for column in columns)  # it is unique without an index
+        return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("parent", "child") if incoming else ("child", "parent")

@@ -81,7 +81,8 @@ async def plan_staging_check(
     ]
     indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
     unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
-    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and checkable == keys
+    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes) + table.has_rowid_key)
+    trial = trial and checkable == keys
     checkable = [key for key in checkable if {*key.columns} <= columns]
     if not (checkable or unique or trial):
         return None

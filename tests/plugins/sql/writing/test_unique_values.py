@@ -132,6 +132,16 @@ async def test_sqlalchemy_permutes_values_by_a_load(db: Warehouse) -> None:
         await table.load_rows([build_row(key, (key + shift) % 3) for key in range(3)])
 
 
+@pytest.mark.parametrize("db", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("on_delete", ["delete", "keep"])
+async def test_a_key_that_is_the_rowid_counts_as_a_unique_index(db: Warehouse, on_delete: str) -> None:
+    db.run("CREATE TABLE t (id integer PRIMARY KEY, place int UNIQUE, email varchar(40), born date, body varchar(9))")
+    table = MirrorTable(db, on_delete)
+    await table.load_rows([build_row(key, key) for key in range(3)])
+    assert await table.commit_changes([build_row(0, 1), build_row(1, 0)]) == []
+    await table.load_rows([build_row(key, (key + 2) % 3) for key in range(3)])
+
+
 async def test_only_a_real_duplicate_is_refused(db: Warehouse) -> None:
     db.run(f"CREATE TABLE t ({COLUMNS}, place int, UNIQUE (place))")
     table = MirrorTable(db)
