@@ -319,9 +319,10 @@ class History:
 
     def _confirm_rename(self) -> None:
         """A later run has seen the column under a name that `keep` hides, so the way back may expose hidden values."""
-        may_expose = self.case.transform == "keep" and has_neighbor(self.case)
-        assert may_expose, "the table stays stopped"
-        assert "may be exposed" in self._task.find_stop(), "the table stays stopped"
+        may_expose = self.case.transform == "keep" and self.case.follows_log
+        stop = self._task.find_stop()
+        assert may_expose, f"the table stays stopped: {stop}"
+        assert "may be exposed" in stop, f"the table stays stopped: {stop}"
         self._task.refresh()
         self._model.start_over()
         poll(lambda: not self._task.find_stop())

@@ -1,7 +1,7 @@
 """Plays the cases of each sink. See the docstring of this package.
 
-`COMBINATION="jsonl full ..."` plays only that case, as a failure prints it. `COMBINATION_ROUNDS=3` draws that many
-rounds of other cases for each sink, from `COMBINATION_SEED`.
+`COMBINATION="jsonl full ..."` plays only that case, as a failure prints it; a semicolon separates several cases.
+`COMBINATION_ROUNDS=3` draws that many rounds of other cases for each sink, from `COMBINATION_SEED`.
 """
 
 import itertools
@@ -26,7 +26,7 @@ SEED = int(os.environ.get("COMBINATION_SEED", "1"))
 
 def choose_cases(sink: str) -> list[Case]:
     if CHOSEN:
-        return [Case.parse(CHOSEN)]
+        return [*map(Case.parse, CHOSEN.split(";"))]
     if ROUNDS:
         return explore_cases(sink, SEED, ROUNDS * MAX_CASES)
     return [case for case in plan_cases() if case.sink == sink]
