@@ -3,12 +3,15 @@
 A node that answers pings but cannot work gives up its slots automatically. Each check collects the current causes of
 trouble. A cause counts once it has lasted for `HealthIssue.grace` seconds. The node is fit again after `RECOVERY_DELAY`
 seconds without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only
-while most other nodes are fit: if all are slow, the work stays where it is.
+while most other nodes of its region are fit: if all are slow, the work stays where it is. Taking over many slots can
+itself make a node slow, so each repetition doubles the delay, as in route flap damping (RFC 2439). Otherwise two busy
+nodes would hand the slots to each other for ever.
 """
 
 import asyncio
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -42,6 +45,9 @@ from state.storage.durable import replace_file
 
 RECOVERY_DELAY = 2.0
 """Seconds without a cause until the node takes slots again. With less, an intermittent fault moves slots to and fro."""
+MAX_RECOVERY_DELAY = 64.0
+FLAP_WINDOW = 120.0
+"""Seconds. If a slow node steps back again within this time, its delay doubles."""
 
 GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
@@ -67,18 +73,29 @@ class FitnessTracker:
         self.reason = ""
         self._since: dict[str, float] = {}
         self._last_issue_at = 0.0
+        self._last_slow_at = -math.inf
+        self._delay = RECOVERY_DELAY
 
     def evaluate_issues(self, issues: Iterable[HealthIssue], now: float, *, others_fit: bool) -> str:
         by_kind = {issue.kind: issue for issue in issues if issue.fatal or others_fit}
         self._since = {kind: self._since.get(kind, now) for kind in by_kind}
         counting = [issue for issue in by_kind.values() if now - self._since[issue.kind] >= issue.grace]
         if counting:
-            self.reason = max(counting, key=lambda issue: issue.fatal).text
+            worst = max(counting, key=lambda issue: issue.fatal)
+            if not self.reason:
+                self._choose_delay(worst, now)
+            self.reason = worst.text
         if by_kind:
             self._last_issue_at = now
-        elif not others_fit or now - self._last_issue_at >= RECOVERY_DELAY:
+        elif not others_fit or now - self._last_issue_at >= self._delay:
             self.reason = ""
         return self.reason
+
+    def _choose_delay(self, cause: HealthIssue, now: float) -> None:
+        is_flapping = not cause.fatal and now - self._last_slow_at < FLAP_WINDOW
+        self._delay = min(2 * self._delay, MAX_RECOVERY_DELAY) if is_flapping else RECOVERY_DELAY
+        if not cause.fatal:
+            self._last_slow_at = now
 
 
 def is_work_port_silent(now: float, *, gossip: float, work: float) -> bool:
@@ -323,9 +340,10 @@ class NodeHealth:
                 self._data.record_version(self._version)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
-        fit = 2 * sum(member.meta.ready for member in alive) > len(alive)
+        peers = [member for member in alive if member.meta.region == self._config.node.region]  # slots stay in a region
+        fit = 2 * sum(member.meta.ready for member in peers or alive) > len(peers or alive)
         before = self._fitness.reason
-        issues = self._collect_issues(now)
+        issues = [issue for issue in self._collect_issues(now) if issue.fatal or peers]
         if alive and is_work_port_silent(now, gossip=gossip, work=self._driver.last_heard_at):
             text = "no member reaches its work port, mesh.bind + 1"
             issues.append(HealthIssue("deaf", text, SILENT_PORT_GRACE, fatal=False))

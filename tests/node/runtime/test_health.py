@@ -63,6 +63,19 @@ def test_a_node_is_fit_again_after_a_while_without_faults() -> None:
     assert run_checks(fitness, start=4.9, end=3.0 + RECOVERY_DELAY + 0.1) == ""
 
 
+def test_a_node_that_is_slow_again_and_again_stays_away_longer() -> None:
+    fitness = FitnessTracker()
+
+    def measure_absence(start: float) -> float:
+        assert run_checks(fitness, SLOW_LOOP, start=start, end=start + 6) == "late"
+        return next(
+            wait for wait in range(1, 100) if not fitness.evaluate_issues([], start + 6.1 + wait, others_fit=True)
+        )
+
+    assert [measure_absence(start) for start in range(0, 700, 100)] == [2, 4, 8, 16, 32, 64, 64]
+    assert measure_absence(1000) == RECOVERY_DELAY
+
+
 def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:
     fitness = FitnessTracker()
     assert run_checks(fitness, SLOW_LOOP, start=0.0, end=20.0, others_fit=False) == ""
