@@ -396,6 +396,9 @@ class History:
         self._run()
         with contextlib.suppress(Unconfirmed):
             self._task.replay(8, yes=False)
+        if self.case.route == "site":  # a later row shows that the replay is delivered, and its refusals are back
+            self._change_source(self._format_insert(12))
+            self._run()
         self._wait_for_outcome(self._model.read_copy())
         self._task.discard_dead_letters()
 
