@@ -310,7 +310,8 @@ class History:
         """Rename a column that the task may mask, and undo that."""
         with self._rename_column("email", "mail"):
             self._touch_rows()
-            self._run()
+            if not self._run():
+                self._source.withdraw_last_file()  # no run gets past it
             self._check_secrecy()
         self._touch_rows()
         self._wait_for_restart()

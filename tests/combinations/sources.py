@@ -75,6 +75,9 @@ class SourceTable(ABC):
     def drop_old_versions(self, rows: Sequence[Record]) -> None:  # noqa: B027 -- only files have them
         """Make a task that starts over find nothing but these rows."""
 
+    def withdraw_last_file(self) -> None:  # noqa: B027 -- only for files
+        """Remove the newest file of an incremental task. The next one has its rows."""
+
 
 class Files(SourceTable):
     """A full task reads one file that is replaced. An incremental one gets a new file with the changed rows."""
@@ -82,7 +85,7 @@ class Files(SourceTable):
     def __init__(self, plugin: str, setup: Setup) -> None:
         super().__init__(plugin, setup)
         self._files = 0
-        self._version = 0
+        self._version = self._earlier_version = 0
         self._arrow_schema: pa.Schema | None = None
         (setup.folder / "input" / TABLE).mkdir(parents=True)
 
@@ -94,6 +97,7 @@ class Files(SourceTable):
             if not (rows := [row for row in rows if row["version"] > self._version]):
                 return
             self._files += 1
+            self._earlier_version = self._version
             self._version = max(row["version"] for row in rows)
         draft = self._setup.folder / "draft"
         if self._plugin == "parquet":
@@ -112,6 +116,11 @@ class Files(SourceTable):
             file.unlink()
         self._version = 0
         self.apply_change([], rows)
+
+    def withdraw_last_file(self) -> None:
+        if self._setup.is_incremental:
+            max((self._setup.folder / "input" / TABLE).iterdir()).unlink()
+            self._version = self._earlier_version
 
     def rename_table(self, old: str, new: str) -> None:
         (self._setup.folder / "input" / old).rename(self._setup.folder / "input" / new)
