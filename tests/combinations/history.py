@@ -206,7 +206,10 @@ class History:
         stored = count_rows(self._sink.read_rows(self._table))
         if stop:
             assert is_allowed_stop(self.case, self.step, stop), f"it has stopped: {stop}"
-            assert stored == self._stored, f"it has stopped, but\n{describe_difference(self._stored, stored)}"
+            # One changed document does not show that a field is gone, so it may be stored before the stop.
+            is_partial = self.case.source == "mongodb-changes" and stored.total() == self._stored.total()
+            is_right = stored <= self._stored | wanted if wanted and is_partial else stored == self._stored
+            assert is_right, f"it has stopped, but\n{describe_difference(self._stored, stored)}"
         else:
             assert wanted is not None, "it goes on, although a name has no match"
             assert stored == wanted, f"the sink differs from the model\n{describe_difference(wanted, stored)}"
