@@ -118,7 +118,7 @@ class CollectionCopy:
 
         writes: list[Any] = []
         replaced = set[str]().union(
-            ["_id"], self.written or (), repair.rows.schema.index_fields(), *repair.rows.records
+            ["_id"], mark, self.written or (), repair.rows.schema.index_fields(), *repair.rows.records
         )
         for key in repair.deleted:
             stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)

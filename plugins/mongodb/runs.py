@@ -70,6 +70,14 @@ class SeenKeys:
         ids = ({**self._owner, "key": upsert.key} for upsert in upserts)
         await self._keys.bulk_write([ReplaceOne({"_id": key}, seen, upsert=True) for key in ids], session=session)
 
+    async def adopt_keys(self, upserts: Sequence[Upsert]) -> None:
+        """Record the keys that a repair writes. A known key keeps its run, which may be in progress."""
+        from pymongo import UpdateOne
+
+        new = {"$setOnInsert": {**self._owner, "run": ""}}
+        ids = ({**self._owner, "key": upsert.key} for upsert in upserts)
+        await self._keys.bulk_write([UpdateOne({"_id": key}, new, upsert=True) for key in ids])
+
     async def sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:
         """Delete or mark the documents that the run has not seen. If a newer run has begun, it is left to that run."""
         from pymongo import DeleteOne, UpdateOne

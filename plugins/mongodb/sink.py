@@ -55,6 +55,7 @@ from collect_node.plugin.runs import (
     is_same_position,
 )
 from collect_node.plugin.tables import (
+    DELETED_AT,
     STREAM_PLACEHOLDER,
     OnDeleteOption,
     choose_on_delete,
@@ -306,6 +307,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             ),
             system=NATIVE[0],
             seeks=seeks,
+            keeps_old_rows=stored.keeps_old_rows
+            and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=False) == "keep"),
             added_fields=("_id", sites.SOURCE_ID) if collection.has_own_ids else ("_id",),
             is_shared=is_shared,
             time_unit="ms",
@@ -339,12 +342,17 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             reason = error.reason if isinstance(error, RecordError) else error
             raise Permanent(f"a document of the repair is refused: {reason}", code="not-repairable") from None
         with translate_mongo_errors(self.options):
-            mark = build_mark(choose_on_delete(self.options.on_delete, changes=True)) if copy.changes else {}
+            on_delete = choose_on_delete(self.options.on_delete, changes=copy.changes)
+            mark = {name: value for name, value in build_mark(on_delete).items() if copy.changes or name == DELETED_AT}
             collection = await self._open_copy(copy)
             if self.context.site:
                 await sites.claim_collection(collection.target, copy.task)
             if collection.written is not None:
                 await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
+            if encoded and copy.mode == "upsert" and not copy.changes and on_delete != "keep":
+                key = self._list_key_fields(copy.key)
+                seen_keys = runs.SeenKeys(collection.target, copy.task, key)
+                await seen_keys.adopt_keys([build_upsert(data, key) for data in encoded])
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
@@ -352,7 +360,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 return await session.with_transaction(write)
 
     async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
-        live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
+        live: dict[str, Any] = {}
+        if copy.changes:
+            live = {CHANGE: {"$ne": "delete"}}
+        elif self.options.on_delete == "soft_delete":
+            live = {DELETED_AT: None}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
         target = await self._mongo.get_collection(name)
         written = await UpsertTarget(target, copy.task, self.context).read_written_fields()

@@ -2,11 +2,13 @@
 
 import contextlib
 import sqlite3
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pymongo import MongoClient
 
 from collect_node.plugin import Batch, Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
@@ -58,6 +60,31 @@ async def test_on_delete_is_respected(base: ScratchDatabase, folder: Path, on_de
     change_source(folder, "DELETE FROM t WHERE id = 3")
     await route.copy()  # the task knows the repaired row as its own
     assert (await route.compare()).is_equal
+
+
+@pytest.mark.parametrize("on_delete", ["keep", "soft_delete", "delete"])
+async def test_on_delete_is_respected_in_mongodb(mongodb: str, folder: Path, on_delete: str) -> None:
+    url = f"{mongodb}/{uuid.uuid4().hex}?directConnection=true"
+
+    def list_live_ids() -> list[int]:
+        with MongoClient[Any](url) as client:
+            return sorted(row["id"] for row in client.get_default_database().t.find({"_deleted_at": None}))
+
+    sink = {"plugin": "mongodb", "url": url, "collection": "t", "on_delete": on_delete}
+    await (route := Route(folder, SOURCE, sink, mode="upsert")).copy()
+    change_source(folder, "DELETE FROM t WHERE id = 2")
+    result = await route.compare()
+    assert summarize(result) == {*[("extra", 2)] * (on_delete != "keep")}
+    await route.repair(result)
+    assert (await route.compare()).is_equal
+    assert list_live_ids() == ([1, 2] if on_delete == "keep" else [1])
+
+    change_source(folder, "INSERT INTO t VALUES (2, 'b'), (3, 'new')")
+    await route.repair(await route.compare())
+    assert list_live_ids() == [1, 2, 3]
+    change_source(folder, "DELETE FROM t WHERE id = 3")
+    await route.copy()  # the task knows the repaired document as its own
+    assert list_live_ids() == ([1, 2, 3] if on_delete == "keep" else [1, 2])
 
 
 async def test_lost_columns_keys_and_tables(base: ScratchDatabase, folder: Path) -> None:
