@@ -211,7 +211,8 @@ class UpstreamAgent:
                 await self._update_report()
             except Exception as error:  # the next round may succeed, and the link must stay up
                 if self._round_error != str(error):
-                    log.exception("the tasks of the main mesh cannot be applied")
+                    is_bug = not isinstance(error, Refused)
+                    log.warning("the tasks of the main mesh cannot be applied", error=str(error), exc_info=is_bug)
                 self._round_error = str(error)
             self._has_report.set()
             await _wait_for_event(self._round_due, ROUND_INTERVAL)
