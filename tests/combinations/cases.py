@@ -71,6 +71,11 @@ class Case(NamedTuple):
         return self.mode == "incremental" and not self.follows_log
 
     @property
+    def reads_changed_documents(self) -> bool:
+        """Whether a run gets only a few records, and no schema."""
+        return self.source == "mongodb-changes" or (self.has_cursor and self.source in ("jsonl", "mongodb"))
+
+    @property
     def has_key(self) -> bool:
         return self.key != "no-key"
 

@@ -315,6 +315,8 @@ class History:
             self._touch_rows()
             if not self._run():
                 self._source.withdraw_last_file()  # no run gets past it
+            elif self.case.has_cursor and TRANSFORMS[self.case.transform].hides:
+                assert any("mail" in text for text in self._task.fetch_task().warnings), "it goes on without a warning"
             self._check_secrecy()
         self._touch_rows()
         self._wait_for_restart()

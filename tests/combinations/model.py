@@ -88,14 +88,8 @@ class Model:
         [self.cursor] = self.db.execute(f"SELECT max(coalesce(max(version), 0), {self.cursor}) FROM {TABLE}").fetchone()
 
     def _select_source(self) -> str:
-        """A changed document may lack a field that the task names. No schema says that the field is gone.
-
-        New records without a schema may lack a masked field too. The field that has replaced it is held back.
-        """
-        case = self._case
-        masks_new_records = case.has_cursor and case.transform == "mask" and case.source in ("jsonl", "mongodb")
-        is_optional = masks_new_records or (case.follows_log and self._has_documents)
-        lacks_field = is_optional and "email" not in self.list_source_columns()
+        """A changed record may lack a field that the task names. No schema says that the field is gone."""
+        lacks_field = self._case.reads_changed_documents and "email" not in self.list_source_columns()
         return f"(SELECT *, NULL AS email FROM {TABLE})" if lacks_field else TABLE
 
     def _remove_rows(self, *, reads_all: bool) -> None:

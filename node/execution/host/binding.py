@@ -274,11 +274,20 @@ class NameBinder:
             if use.step != step:
                 continue
             is_closed = self.has_closed_schema(stream, use, source.schema)
-            if not (use.name in declared or is_closed or self._is_sample(stream, use, source, batch)):
+            is_proof = use.name in declared or is_closed or self._is_sample(stream, use, source, batch)
+            is_single_row = len(batch.records) == 1 and _has_rows(batch)
+            if not (is_proof or (is_single_row and self._may_be_renamed(stream, use, source))):
                 continue
             if use.name not in declared and fields is None:
                 fields = list_batch_fields(batch) if transform is None else transform.list_received_fields(batch)
-            self.bind_field(stream, use, fields or declared)
+            if is_proof:
+                self.bind_field(stream, use, fields or declared)
+            elif not has_match(use, fields or ()):
+                record = f"a record of {stream!r}" if stream else "a record"
+                self._warn(
+                    f"{use.option} names {use.name!r}, but {record} has a new field instead; if it was renamed, "
+                    f'correct the task, otherwise add optional = ["{use.name}"] to a transform `fields`'
+                )
         self._check_optional_masks(stream, step, batch)
 
     def _check_optional_masks(self, stream: str, step: int, batch: Batch) -> None:
@@ -313,9 +322,8 @@ class NameBinder:
     def _is_sample(self, stream: str, use: FieldUse, source: Batch, batch: Batch) -> bool:
         """Check whether records without a schema can show that a field is absent.
 
-        A few new records may all lack a field that has matched before. They count only if they bring a new field,
-        as after a rename. A mask needs no such check, because that field is held back. A plan with a schema has
-        checked the sample of a full run already.
+        A few new records may all lack a field that has matched before. They count only if `_may_be_renamed`, and a
+        single one only causes a warning. A plan with a schema has checked the sample of a full run already.
         """
         if not _has_rows(batch):
             return False
@@ -323,11 +331,11 @@ class NameBinder:
         reads_all = self._job.mode == "full" and self._job.resume is None and not is_planned
         if not self.is_bound(stream, use.name) or (reads_all and (stream, use) not in self._sampled):
             return (stream, use) not in self._sampled
-        if (
-            self._job.mode == "full"
-            or len(batch.records) < 2
-            or (use.option in ("mask", "drop") and self._holds_columns(stream))
-        ):
+        return len(batch.records) > 1 and self._may_be_renamed(stream, use, source)
+
+    def _may_be_renamed(self, stream: str, use: FieldUse, source: Batch) -> bool:
+        """Check whether records bring a new field. A mask needs no such check, because that field is held back."""
+        if self._job.mode == "full" or (use.option in ("mask", "drop") and self._holds_columns(stream)):
             return False
         known = self._earlier.columns.get(stream)
         return bool(known) and not _MARKERS.union(known or ()).issuperset(list_batch_fields(source))
