@@ -4,8 +4,8 @@ A node that answers pings but cannot work gives up its slots automatically. Each
 trouble. A cause counts once it has lasted for `HealthIssue.grace` seconds. The node is fit again after `RECOVERY_DELAY`
 seconds without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only
 while most other nodes of its region are fit: if all are slow, the work stays where it is. Taking over many slots can
-itself make a node slow, so each repetition doubles the delay, as in route flap damping (RFC 2439). Otherwise two busy
-nodes would hand the slots to each other for ever.
+itself make a node slow, so each repetition doubles the delay, as in route flap damping (RFC 2439). Two busy nodes
+then hand the slots to each other less often.
 """
 
 import asyncio
