@@ -6,10 +6,14 @@ millisecond of the loop. The log's thread then makes the result durable, and onl
 
 The slot of a frequent task is never quiet. Its pruned runs and overwritten values stay in memory until it is compacted,
 where they take several times the bytes of their updates (`make bench ONLY=site-growth`).
+
+A replica that lacks a single compacted envelope needs the whole slot. So slots are compacted later while a region is
+out of reach, and only what has changed crosses the wide area when it returns. The limits on size still apply.
 """
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -39,6 +43,8 @@ MAX_ROW_BYTES = 7 << 20
 EXPIRY_INTERVAL = 600.0
 ORPHAN_RETENTION = 600.0
 """How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
+PARTITION_RETENTION = 600.0
+"""Seconds that replace `CompactionPolicy.quiet` while a region is out of reach, and for `quiet` seconds afterwards."""
 MAX_RECHECK_DELAY = 600.0
 """Seconds until a batch is checked again, if another node's clock has put its end in the future."""
 
@@ -90,6 +96,7 @@ class Compactor:
         """Slots that were compacted before all their batches had settled, and when to compact them again"""
         self._orphaned_since: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
+        self._partition_seen_at = -math.inf
         self._cached_row: tuple[tuple[int, bytes], Ledger] | None = None
         """The large row that was read last. A client reads its shards page by page."""
 
@@ -149,14 +156,23 @@ class Compactor:
         ledgers = self.core.replicator.ledgers
         grown = {slot: ledger.uncompacted_bytes for slot, ledger in ledgers.items() if ledger.uncompacted_bytes}
         chosen = [slot for slot, due_at in self._recompact_at.items() if now >= due_at]
-        chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= self.policy.quiet]
-        chosen += self._find_outgrown_slots(grown, now)
+        delay = self._choose_delay(now)
+        chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= delay]
+        chosen += self._find_outgrown_slots(grown, now, delay)
         if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))
         chosen += self._find_log_pinning_slots()
         return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:MAX_SLOTS_PER_ROUND]
 
-    def _find_outgrown_slots(self, grown: Mapping[int, int], now: float) -> list[int]:
+    def _choose_delay(self, now: float) -> float:
+        """Return the seconds after which a quiet or outgrown slot is compacted."""
+        regions = self.core.ownership.regions
+        if regions.known != regions.answering:
+            self._partition_seen_at = now
+        quiet = self.policy.quiet
+        return max(quiet, PARTITION_RETENTION) if now - self._partition_seen_at < quiet else quiet
+
+    def _find_outgrown_slots(self, grown: Mapping[int, int], now: float, delay: float) -> list[int]:
         """Return the slots that stay busy, and have grown by half of their snapshot. `grown`: slot -> bytes.
 
         Compacting writes the whole snapshot, so its cost stays in proportion to the growth. A burst gets time to end.
@@ -166,7 +182,7 @@ class Compactor:
             for slot, size in grown.items()
             if size >= max(self.policy.slot_growth, self._snapshot_bytes.get(slot, 0) // 2)
         }
-        return [slot for slot, since in self._outgrown_since.items() if now - since >= self.policy.quiet]
+        return [slot for slot, since in self._outgrown_since.items() if now - since >= delay]
 
     def _find_log_pinning_slots(self) -> list[int]:
         try:

@@ -6,9 +6,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from gossip.member import MemberState
 from node.problems import Refused
-from node.runtime.compaction import CompactionPolicy, Compactor
-from tests.node.core.harness import CoreHarness, make_spec
+from node.runtime.compaction import PARTITION_RETENTION, CompactionPolicy, Compactor
+from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.runtime.alone import LoneNode
 from tests.state.storage.test_archive import make_row
 
@@ -63,3 +64,22 @@ async def test_the_slot_of_a_frequent_task_does_not_grow_with_its_runs(node: Lon
         stored_facts.append(len(list(ledger._iter_stored_facts())))
     assert max(stored_facts[100:]) <= 1.2 * max(stored_facts[:50])
     assert 3 <= compactor.compactions <= 30
+
+
+@pytest.mark.parametrize(("returns_after", "compacted_after"), [(0, 30), (100, 129), (10_000, PARTITION_RETENTION)])
+async def test_the_log_is_kept_for_a_region_that_is_out_of_reach(
+    node: LoneNode, returns_after: int, compacted_after: float
+) -> None:
+    """For one small fact, whole slots crossed the wide area when it returned."""
+    await node.submit("k")
+    now = 0
+    compactor = Compactor(node.core, node.storage, CompactionPolicy(), flush_soon=node.driver.flush, clock=lambda: now)
+    compactor.start()
+    far = make_member("b")
+    far = msgspec.structs.replace(far, meta=msgspec.structs.replace(far.meta, region="far"))
+    while not compactor.compactions and now < 2 * PARTITION_RETENTION:
+        now += 1
+        state = MemberState.DEAD if now < returns_after else MemberState.ALIVE
+        node.core.ownership.regions.observe_members({far.id: msgspec.structs.replace(far, state=state)}, now)
+        list(compactor.run_round())
+    assert now == compacted_after
