@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -96,6 +96,12 @@ class FitnessTracker:
         self._delay = min(2 * self._delay, MAX_RECOVERY_DELAY) if is_flapping else RECOVERY_DELAY
         if not cause.fatal:
             self._last_slow_at = now
+
+
+def are_others_fit(others: Sequence[Meta], region: str) -> bool:
+    """Check whether most other live nodes are fit. Slots stay in a region, so only its nodes count, if it has any."""
+    compared = [meta for meta in others if meta.region == region] or others
+    return 2 * sum(meta.ready for meta in compared) > len(compared)
 
 
 def is_work_port_silent(now: float, *, gossip: float, work: float) -> bool:
@@ -340,14 +346,15 @@ class NodeHealth:
                 self._data.record_version(self._version)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
-        peers = [member for member in alive if member.meta.region == self._config.node.region]  # slots stay in a region
-        fit = 2 * sum(member.meta.ready for member in peers or alive) > len(peers or alive)
+        metas = [member.meta for member in alive]
         before = self._fitness.reason
-        issues = [issue for issue in self._collect_issues(now) if issue.fatal or peers]
+        issues = self._collect_issues(now)
+        if not any(meta.region == self._config.node.region for meta in metas):  # no other node could take its slots
+            issues = [issue for issue in issues if issue.fatal]
         if alive and is_work_port_silent(now, gossip=gossip, work=self._driver.last_heard_at):
             text = "no member reaches its work port, mesh.bind + 1"
             issues.append(HealthIssue("deaf", text, SILENT_PORT_GRACE, fatal=False))
-        reason = self._fitness.evaluate_issues(issues, now, others_fit=fit)
+        reason = self._fitness.evaluate_issues(issues, now, others_fit=are_others_fit(metas, self._config.node.region))
         if reason and not before:
             log.warning(GIVES_UP_SLOTS_MESSAGE, reason=reason)
         elif before and not reason:

@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 
 from gossip.effects import Conflict
 from gossip.identity import Boot, NodeId
+from gossip.member import Meta
 from node.problems import Refused
 from node.runtime.health import (
     RECOVERY_DELAY,
@@ -16,6 +17,7 @@ from node.runtime.health import (
     HealthIssue,
     LoopLagMeter,
     StopConditions,
+    are_others_fit,
     is_work_port_silent,
 )
 from node.security.keys import BOOT_FILE
@@ -97,6 +99,23 @@ def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:
 )
 def test_a_node_that_hears_only_gossip_is_deaf(gossip: float, work: float, is_deaf: bool) -> None:
     assert is_work_port_silent(100.0, gossip=gossip, work=work) == is_deaf
+
+
+@pytest.mark.parametrize(
+    ("fit", "unfit", "is_fit"),
+    [
+        ("us us ap ap", "eu", False),
+        ("eu", "us us ap ap", True),
+        ("eu us", "eu", False),
+        ("us us", "ap", True),
+        ("us", "ap", False),
+        ("", "", False),
+    ],
+)
+def test_a_slow_node_compares_itself_with_its_own_region(fit: str, unfit: str, is_fit: bool) -> None:
+    others = [Meta(name="n", region=region, ready=True) for region in fit.split()]
+    others += [Meta(name="n", region=region, ready=False) for region in unfit.split()]
+    assert are_others_fit(others, "eu") == is_fit
 
 
 def test_the_worst_lateness_is_kept_for_a_while() -> None:
