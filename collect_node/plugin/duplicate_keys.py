@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -19,6 +20,7 @@ DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
 """The reason with which a source or sink counts such a value as changed."""
 AMBIGUOUS_KEY = "an expression read a JSON object that repeats a key, and sees only one value of such a key"
 """The reason for the input of an expression, because SQL may take the first value or the last."""
+_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"', re.DOTALL)
 _SPACES = (b" ", b"\t", b"\r", b"\n")
 
 
@@ -59,6 +61,16 @@ def has_duplicate_keys(text: str) -> bool:
         return True
     except ValueError:  # the sink refuses it
         pass
+    return False
+
+
+def has_inner_duplicate_keys(text: str) -> bool:
+    """Do what `has_duplicate_keys` does, but also check the JSON that is written inside the strings of the text."""
+    if has_duplicate_keys(text):
+        return True
+    strings = (string for string in _STRING.findall(text) if "\\" in string)  # the quotes of a key need escapes
+    with contextlib.suppress(ValueError):  # it is not JSON
+        return any(has_inner_duplicate_keys(_DECODER.decode(string)) for string in strings)
     return False
 
 

@@ -74,6 +74,11 @@ _KINDS: Sequence[tuple[Any, str]] = (
 )  # fmt: skip
 _COARSE_TIMES = {("mssql", "DATETIME"): 10_000, ("mssql", "SMALLDATETIME"): 60 * 10**6, ("oracle", "DATE"): 10**6}
 _JSON_KINDS = ("json", *types.NESTED_KINDS)
+_BINARY_JSON = {
+    ("postgresql", _JsonbAsText.__name__),
+    *((system, _JsonAsText.__name__) for system in ("mssql", "mysql", "oracle")),
+}
+"""The columns that store JSON parsed."""
 
 
 def adjust_column(column: sa.Column[Any], dialect: sa.Dialect) -> None:
@@ -193,8 +198,7 @@ def find_rounded_documents(column: Field, values: Sequence[Any]) -> dict[int, st
 
 def drops_duplicate_keys(column: Field) -> bool:
     """Check whether JSON text is parsed on its way into a column: by `dump_value`, or by the database."""
-    is_binary = column.native in (("mysql", _JsonAsText.__name__), ("postgresql", _JsonbAsText.__name__))
-    return is_binary or (column.type.kind in types.NESTED_KINDS and "json" in str(column.type))
+    return column.native in _BINARY_JSON or (column.type.kind in types.NESTED_KINDS and "json" in str(column.type))
 
 
 def is_multiple(value: dt.datetime | dt.time, microseconds: int) -> bool:

@@ -136,6 +136,18 @@ def look_up_key(kind: str, **options: Any) -> Callable[[Trial], Any]:
     return run
 
 
+def look_up_key_in_a_string(expression: str) -> Callable[[Trial], Any]:
+    """Each document is a string in another one, as the body of a message is."""
+
+    async def run(trial: Trial) -> int:
+        batch = trial.build_batch(texts=[json.dumps({"body": text}) for text in trial.texts])
+        await trial.transform_batch(batch, compute={"a": expression})
+        pairs = zip(trial.texts, trial.last_values, strict=True)
+        return sum(count_losses([text], [last]) or r"{\"a\":1,\"a\":2}" in text for text, last in pairs)
+
+    return run
+
+
 async def look_up_a_missing_key(trial: Trial) -> int:
     texts = [text for text in trial.texts if "\\u0061" not in text] or ["{}"]
     await trial.transform_batch(
@@ -212,6 +224,8 @@ PATHS = {
     "dotted name in a struct": look_up_key("struct<body: json>", where="doc.body.a IS NULL"),
     "function on text": look_up_key("text", compute={"a": "json_extract(doc, '$.a')"}),
     "computed key": look_up_key("json", compute={"a": "doc->>lower('A')"}),
+    "JSON in a string": look_up_key_in_a_string("(doc->>'body')->>'a'"),
+    "cast of a string": look_up_key_in_a_string("TRY_CAST(doc->>'body' AS STRUCT(a TEXT))"),
     "missing key": look_up_a_missing_key,
     "inner object": compute_an_inner_object,
     "whole documents": compute_whole_documents,

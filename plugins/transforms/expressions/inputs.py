@@ -22,6 +22,7 @@ from collect_node.plugin import Field, JsonText, Record, Type, arrow, types
 from collect_node.plugin.duplicate_keys import (
     count_arrow_duplicate_keys,
     count_duplicate_keys,
+    has_inner_duplicate_keys,
     iter_json_texts,
     may_hold_json_text,
 )
@@ -34,6 +35,7 @@ from collect_node.plugin.values import (
     to_json_value,
 )
 from plugins.files.reading.inference import infer_text_type
+from plugins.transforms.expressions.syntax import INNER_KEYS
 
 MAX_DIGITS = 38
 """Of a decimal in DuckDB."""
@@ -100,7 +102,8 @@ class InputColumn(NamedTuple):
             is_nested = self.field and self.field.type.children and may_hold_json_text(self.field)
             strings = iter_json_texts(values) if is_nested else (value for value in values if isinstance(value, str))
             texts = pa.array([text.encode(errors="replace") for text in strings], pa.large_binary()).cast(pa.string())
-        return count_duplicate_keys(_select_suspects(texts, keys).to_pylist())
+        suspects = _select_suspects(texts, keys).to_pylist()
+        return sum(map(has_inner_duplicate_keys, suspects)) if INNER_KEYS in keys else count_duplicate_keys(suspects)
 
 
 def _select_suspects(texts: Any, keys: Collection[str]) -> Any:

@@ -29,10 +29,14 @@ _PLAIN_CLASSES = ("BETWEEN", "CASE", "CAST", "COLLATE", "COMPARISON", "CONJUNCTI
 _NULL_COMPARISONS = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
 ANY_KEY = ""
 """Stands for all keys of a JSON object."""
+INNER_KEYS = '"'
+"""Stands for the keys of the JSON that is written inside a JSON string."""
 _JSON_LOOKUPS = re.compile(r"->>|(array|struct)_extract|json_extract(_path|_path_text|_string)?|json_value")
 """The functions and operators that take JSON and a path."""
 _JSON_PARSERS = re.compile(r"from_json\w*|json_(?!(array|array_length|object|pretty|quote|valid)$)\w+")
 """The functions whose result may depend on any key."""
+_JSON_UNQUOTERS = re.compile(r"->>|json_extract_(path_text|string)|from_json\w*|json_transform\w*")
+"""The functions and operators that return a JSON string without its quotes and escapes."""
 _PLAIN_PATH = re.compile(r"\w+|\$(\.\w+|\[\d+\])+")
 _TOO_LARGE = ("is too long or too deeply nested", "split it over several transforms")
 
@@ -45,7 +49,8 @@ class Expression(NamedTuple):
         inputs: The fields of the record that it reads. A dot may lead into an object.
         aliases: The computed columns that it reads. Their expressions are part of `tree`, and their inputs of `inputs`.
         reads_clock: It uses the start of the run, as `now()` does.
-        json_keys: The keys that it may look up in the JSON text of its inputs, as `->>` does; or `ANY_KEY`.
+        json_keys: The keys that it may look up in the JSON text of its inputs, as `->>` does; also `ANY_KEY`
+            and `INNER_KEYS`.
 
     """
 
@@ -210,8 +215,25 @@ def _resolve_aliases(option: str, key: str | None, tree: Node, aliases: Mapping[
         inputs=_list_inputs(resolved),
         aliases=tuple(used),
         reads_clock=any(node["class"] == CLOCK for node in iter_nodes(resolved)),
-        json_keys=frozenset(key for node in iter_nodes(resolved) for key in _list_json_keys(node)),
+        json_keys=_find_json_keys(resolved),
     )
+
+
+def _find_json_keys(tree: Node) -> frozenset[str]:
+    keys = {key for node in iter_nodes(tree) for key in _list_json_keys(node)}
+    return frozenset(keys | {INNER_KEYS} if keys and any(map(_parses_json_string, iter_nodes(tree))) else keys)
+
+
+def _parses_json_string(node: Node) -> bool:
+    """Check whether a node may read as JSON a string that was taken out of JSON, as in `(doc->>'body')->>'id'`."""
+    parts = iter_nodes(node["type_expr"]) if node["class"] == "CAST" else [node]
+    if not any(map(_list_json_keys, parts)):
+        return False
+    return any(_JSON_UNQUOTERS.fullmatch(_get_operation(inner)) for inner in iter_nodes([*node.values()]))
+
+
+def _get_operation(node: Node) -> str:
+    return str(node.get("function_name") or node.get("type")).lower()
 
 
 def _list_json_keys(node: Node) -> list[str]:
