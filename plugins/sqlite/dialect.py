@@ -320,7 +320,7 @@ class Sqlite(Database):
             if column in columns:
                 columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
         declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
-        if len(key) == 1 and not any(origin == "pk" for _, _, _, origin, _ in listed):  # INTEGER PRIMARY KEY
+        if _has_rowid_key(described, listed):
             columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
         elif not (len(key) == 1 and can_sort_by_key) and is_stored[0][0]:  # a virtual table may not seek by rowid
             is_shadowed = ROWID in map(str.lower, columns)
@@ -387,13 +387,12 @@ class Sqlite(Database):
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         columns = await self.fetch_rows(f"PRAGMA table_xinfo({self.quote_name(name)})")
         indexes = await self.fetch_rows(f"PRAGMA index_list({self.quote_name(name)})")
-        has_alias = all(index[3] != "pk" for index in indexes)  # then the primary key is the rowid, and counts itself
+        has_rowid_key = _has_rowid_key(columns, indexes)  # it counts itself, and is unique without an index
         rows = [
-            (column, not_null, default is not None or (key and has_alias), hidden > 1, False)
+            (column, not_null, default is not None or (key and has_rowid_key), hidden > 1, False)
             for _, column, _, not_null, default, key, hidden in columns
         ]
         triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
-        has_rowid_key = has_alias and any(column[5] for column in columns)  # it is unique without an index
         return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
@@ -554,6 +553,11 @@ class Sqlite(Database):
         if str(error).startswith("no such table"):
             return Permanent(text, code="source-missing")
         return Permanent(text, code="unusable" if code.startswith(_UNUSABLE_CODES) else "query")
+
+
+def _has_rowid_key(columns: Sequence[Row], indexes: Sequence[Row]) -> bool:
+    """Check for an INTEGER PRIMARY KEY, in the rows of the pragmas `table_xinfo` and `index_list`."""
+    return sum(bool(column[5]) for column in columns) == 1 and all(index[3] != "pk" for index in indexes)
 
 
 def _declare_column(column: Column, declaration: str, *, nullable: bool) -> Column:
