@@ -313,18 +313,30 @@ class History:
         """Rename a column that the task may mask, and undo that."""
         with self._rename_column("email", "mail"):
             self._touch_rows()
+            new_rows = sum(row["version"] > self._model.cursor for row in self._model.read_source())
             if not self._run():
                 self._source.withdraw_last_file()  # no run gets past it
             elif self.case.has_cursor and TRANSFORMS[self.case.transform].hides:
-                assert any("mail" in text for text in self._task.fetch_task().warnings), "it goes on without a warning"
+                self._check_rename_warning(new_rows)
             self._check_secrecy()
         self._touch_rows()
         self._wait_for_restart()
         if not self._run():
             self._confirm_rename()
 
+    def _check_rename_warning(self, new_rows: int) -> None:
+        """A mask holds the new column back. With `keep`, a run goes on only if each shard has one record."""
+        is_kept = self.case.transform == "keep"
+        assert not (is_kept and self.case.kind == "file" and new_rows > 1), "it goes on, although a name has no match"
+        wanted = "has a new field instead" if is_kept else "'mail'"
+        warnings = self._task.fetch_task().warnings
+        assert any(wanted in text for text in warnings), f"it goes on without the right warning: {warnings}"
+
     def _confirm_rename(self) -> None:
-        """A later run has seen the column under a name that `keep` hides, so the way back may expose hidden values."""
+        """The task has seen the column under a name that `keep` hides, so the way back may expose hidden values.
+
+        Only a log tells it that the column was renamed.
+        """
         may_expose = self.case.transform == "keep" and self.case.follows_log
         stop = self._task.find_stop()
         assert may_expose, f"the table stays stopped: {stop}"
