@@ -2,6 +2,7 @@
 
 PREVIOUS names the revision to upgrade from. The default is the latest tag of this major version before this
 commit. If there is none, this tree stands in for it, and is upgraded to a copy with the next protocol and format.
+The installation needs root, and the Debian packages `mmdebstrap` and `systemd-container`.
 """
 
 import asyncio
