@@ -5,6 +5,7 @@ name it here.
 """
 
 import re
+import tomllib
 from collections import Counter
 
 from tests.docs.blocks import ALL_PAGES, DEPLOY_README, GUIDES, read_blocks, read_commands, read_examples
@@ -33,6 +34,7 @@ BLOCKS = {
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("writing-plugins.md", "python"): 13,  # test_pages.py
+    ("writing-plugins.md", "toml pyproject"): 2,  # below
 }
 FILES = (
     r"(__init__|demo|demo_sites|nodes|bars)\.py",  # make demo demo-sites
@@ -56,6 +58,14 @@ def test_each_block_is_run() -> None:
 def test_each_task_of_a_tutorial_is_run() -> None:
     for text in (text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "toml")):
         assert any(f"collect {command} {text.split()[1]}" in TUTORIAL_COMMANDS for command in ("submit", "copy"))
+
+
+def test_the_groups_of_entry_points_are_those_of_the_example_packages() -> None:
+    def list_groups(texts: list[str]) -> set[str]:
+        return {group for text in texts for group in tomllib.loads(text)["project"]["entry-points"]}
+
+    packages = [file.read_text() for file in ROOT.glob("examples/*/pyproject.toml")]
+    assert list_groups(read_blocks(ROOT / "docs/writing-plugins.md", "toml pyproject")) <= list_groups(packages)
 
 
 def test_each_way_to_deploy_is_tried() -> None:
