@@ -328,7 +328,7 @@ class History:
         """A mask holds the new column back. With `keep`, a run goes on only if each shard has one record."""
         is_kept = self.case.transform == "keep"
         assert not (is_kept and self.case.kind == "file" and new_rows > 1), "it goes on, although a name has no match"
-        wanted = "has a new field instead" if is_kept else "'mail'"
+        wanted = "has a new field instead" if is_kept else "held back: mail"
         warnings = self._task.fetch_task().warnings
         assert any(wanted in text for text in warnings), f"it goes on without the right warning: {warnings}"
 
