@@ -199,11 +199,11 @@ class SessionService(Service):
         session = self._sessions.get(call.session)
         if session is None or session.owner != call.owner or call.task not in ("", session.task) or session.is_closed:
             raise build_refusal(410, "session-ended", "the session has ended; open a new one")
-        if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
-            raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
         if call.number not in (None, session.next_number):
             self._close(session)
             raise build_refusal(410, "session-ended", "a request of the session was lost or repeated; open a new one")
+        if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
+            raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
         session.next_number += call.number is not None
         session.input += [call.data] if call.data else []
         session.used_at = time.monotonic()
