@@ -36,6 +36,9 @@ BANNER = re.compile(
 )
 MAX_LOG_CHARS = 6000
 """characters of each log that a failed test shows"""
+TIMEOUT = 180.0
+"""Seconds after which a wait counts as a hang. When several meshes start their workers at once on two cores, a run
+may write its first record only after 50 s."""
 
 
 def make_member_token(data_dir: Path, join_address: str) -> str:
@@ -45,7 +48,9 @@ def make_member_token(data_dir: Path, join_address: str) -> str:
     return JoinToken((join_address,), key).to_text()
 
 
-async def wait_until(ask: Callable[[], Awaitable[T | None]], what: str, within: float = 60.0, every: float = 0.05) -> T:
+async def wait_until(
+    ask: Callable[[], Awaitable[T | None]], what: str, within: float = TIMEOUT, every: float = 0.05
+) -> T:
     """Poll `ask`, and return its first true answer. Retry while a node does not answer."""
     end = time.monotonic() + within
     last_answer: object = None
@@ -127,7 +132,7 @@ class Node:
         with self.log.open("ab") as out:
             begin = out.tell()
             self._process = self._spawn_process(out, more)
-        banner = await wait_until(lambda: self._find_banner(begin), f"the first lines of node {self.name}", 120)
+        banner = await wait_until(lambda: self._find_banner(begin), f"the first lines of node {self.name}")
         self.id, self.url, self.token = (
             banner["id"],
             banner["url"],
@@ -266,7 +271,7 @@ class Mesh:
                 text = node.log.read_text(errors="replace") if node.log.exists() else "never started"
                 print(f"---- node {node.name} {node.id}\n{text[-MAX_LOG_CHARS:]}")
 
-    async def wait_until_ready(self, nodes: Sequence[Node] | None = None, within: float = 60) -> None:
+    async def wait_until_ready(self, nodes: Sequence[Node] | None = None, within: float = TIMEOUT) -> None:
         """Every one of `nodes` sees all of them alive and ready."""
         wanted = nodes or self.nodes
         ids = {node.id for node in wanted}
@@ -309,7 +314,7 @@ async def fetch_shards(node: Node, ref: str) -> list[Shard]:
         return await client.list_shards(ref)
 
 
-async def wait_for_end(node: Node, ref: str, within: float = 90) -> Task:
+async def wait_for_end(node: Node, ref: str, within: float = TIMEOUT) -> Task:
     """Wait until `node` sees that the task has ended, and return the task."""
     return await wait_until(
         lambda: _fetch_if_ended(node, ref), f"node {node.name} sees the end of task {ref}", within, 0.1
@@ -321,7 +326,7 @@ async def _fetch_if_ended(node: Node, ref: str) -> Task | None:
     return task if task.state in TERMINAL else None
 
 
-async def wait_for_records(node: Node, ref: str, records: int, within: float = 60) -> Task:
+async def wait_for_records(node: Node, ref: str, records: int, within: float = TIMEOUT) -> Task:
     """The task, as soon as so many records are written.
 
     Records count at the end of their shard, or after ten seconds. So half of a short run is over before the first do.
