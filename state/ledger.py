@@ -417,6 +417,10 @@ class Ledger:
         """Yield every fact in memory, with its newest value."""
         return (self._to_stored_fact(key, value) for key, value in self._iter_current_facts())
 
+    def is_fact_summarized(self, key: str) -> bool:
+        """Check whether a summary of old runs has replaced this fact, so that it no longer counts."""
+        return self._index.is_fact_summarized(key)
+
     def get_spec(self, batch: str, index: int) -> bytes:
         """Return the canonical spec as submitted, or `facts.LOST_SPEC`. Raises KeyError."""
         for start in sorted(self.batches[batch].parts, reverse=True):

@@ -235,6 +235,8 @@ class Replicator:
     def _report_changes(self, slot: int, changes: list[FactChange]) -> None:
         by_author: dict[Writer, list[FactChange]] = {}
         for key, fact in changes:
+            if self.ledgers[slot].is_fact_summarized(key):  # it may be older than the value that was pruned here
+                continue
             author = parse_author(key)
             assert author is not None
             by_author.setdefault(author, []).append((key, fact))

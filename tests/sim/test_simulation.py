@@ -13,8 +13,9 @@ from tests.repetitions import list_seeds
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
 
 SEEDS = list_seeds(suite=6, campaign=30)
-FAILED_ONCE = (89,)
-"""89: another steward's outcomes arrive while a part of their batch is not durable yet."""
+FAILED_ONCE = (89, 242)
+"""89: another steward's outcomes arrive while a part of their batch is not durable yet.
+242: an archived row brings back an old value of a run that was pruned."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -53,7 +54,7 @@ def beside() -> Iterator[WorldRunner]:
 
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE}))
-@pytest.mark.campaign("[2-6]")
+@pytest.mark.campaign("[2-6]", "242")
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.run_seed(seed).failure is None

@@ -82,6 +82,23 @@ def test_verify_checks_a_folder_that_only_pruned_runs_have_filled() -> None:
     assert report_folder_problems(task_info, "a", report)
 
 
+def test_old_facts_of_pruned_runs_are_no_news() -> None:
+    """The archive of a replica that was cut off may still have them."""
+    desk, task = submit_scheduled()
+    complete_run(desk, 0)
+    old_facts = [fact for fact in get_stored_facts(desk, task) if fact.key[0] == "r"]
+    assert old_facts
+    for number in range(1, 10):
+        complete_run(desk, number)
+    stored, runs = get_stored_facts(desk, task), desk.get_reader(task).list_runs()
+    reported: list[object] = []
+    desk.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
+    assert desk.core.replicator.restore_batch(desk.get_reader(task).id.slot, old_facts)
+    assert reported == []
+    assert desk.get_reader(task).list_runs() == runs
+    assert get_stored_facts(desk, task) == stored
+
+
 def test_size_and_calls_stay_flat() -> None:
     early, late = counts.measure_run_costs(40, 160, keep=8)
     assert late.calls < 1.1 * early.calls
