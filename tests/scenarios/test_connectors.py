@@ -68,7 +68,7 @@ async def wait_for_state(client: AsyncClient, node: str, state: str | None) -> N
     async def has_state() -> bool:
         return {status.node: status.state for status in await client.list_connectors()}.get(node) == state
 
-    await wait_until(has_state, f"the tap is {state} on {node}", 180, 0.3)
+    await wait_until(has_state, f"the tap is {state} on {node}", every=0.3)
 
 
 async def collect_on(mesh: Mesh, node: Node, **task: Any) -> tuple[str, str]:

@@ -100,7 +100,7 @@ class Scenario:
                 assert task.state not in TERMINAL, await self._client.list_errors("follow")
             return answer
 
-        await wait_until(ask, what, 180, 0.5)
+        await wait_until(ask, what, every=0.5)
 
     async def wait_for_new_table(self) -> None:
         name = f"table{len(self._bank.tables)}"

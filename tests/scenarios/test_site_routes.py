@@ -24,7 +24,6 @@ from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
-TIMEOUT = 180
 _ids = itertools.count(1)
 
 
@@ -50,7 +49,7 @@ async def wait_for_run(site: SiteNode, name: str, before: Task | None = None) ->
         is_new = task and task.run and not (before and before.run and before.run.id == task.run.id)
         return task if task and is_new and task.state in ("succeeded", "failed") else None
 
-    return await wait_until(fetch_if_ended, f"a run of {name} at {site.name}", TIMEOUT, 0.2)
+    return await wait_until(fetch_if_ended, f"a run of {name} at {site.name}", every=0.2)
 
 
 async def run_at_site(site: SiteNode, name: str) -> Task:
@@ -73,7 +72,7 @@ async def wait_for_rows(mesh: SiteMesh, read: Callable[[], Iterable[Record]], ro
         return seen == expected
 
     try:
-        await wait_until(is_equal, "the expected rows", TIMEOUT, 0.2)
+        await wait_until(is_equal, "the expected rows", every=0.2)
     except AssertionError:
         raise AssertionError(f"{seen} instead of {expected}: {await mesh.client.list_sites()}") from None
 
@@ -146,7 +145,7 @@ async def test_an_empty_table_of_a_site_gets_a_table_in_the_sink(mesh: SiteMesh)
     async def has_table() -> bool:
         return bool(run_sql(file, "SELECT name FROM sqlite_master WHERE name = 't'"))
 
-    await wait_until(has_table, "the table of an empty stream", TIMEOUT, 0.2)
+    await wait_until(has_table, "the table of an empty stream", every=0.2)
     assert read_sqlite(file) == []
 
 

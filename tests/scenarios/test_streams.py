@@ -54,7 +54,7 @@ async def load_tables(db: asyncpg.Connection, where: str) -> None:
 async def run_again(node: Node, task: str) -> Task:
     async with node.open_client() as client:
         await client.control_task(task, "run")
-    return await wait_for_end(node, task, 180)
+    return await wait_for_end(node, task)
 
 
 def download_bucket(bucket: Files, folder: Path) -> None:

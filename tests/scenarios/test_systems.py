@@ -169,7 +169,7 @@ async def _run_with_kill(mesh: Mesh, spec: dict[str, Any], records: int = 1) -> 
     victim = await wait_until(lambda: _find_busy_node(mesh, task, records), "a node works, and records are written")
     await victim.kill()
     asked = next(node for node in mesh.nodes if node is not victim)
-    done = await wait_for_end(asked, task, 180)
+    done = await wait_for_end(asked, task)
     assert done.state == "succeeded", done
 
 

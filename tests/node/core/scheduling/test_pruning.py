@@ -82,7 +82,7 @@ def test_verify_checks_a_folder_that_only_pruned_runs_have_filled() -> None:
     assert report_folder_problems(task_info, "a", report)
 
 
-def test_old_facts_of_pruned_runs_are_no_news() -> None:
+def test_restoring_facts_of_pruned_runs_reports_no_change() -> None:
     """The archive of a replica that was cut off may still have them."""
     desk, task = submit_scheduled()
     complete_run(desk, 0)
