@@ -11,10 +11,9 @@ from tests.combinations.sinks import SITE
 from tests.combinations.transforms import FUNCTION, MASK_KEY, MASK_SECRET
 from tests.node.running import RunningNode, wait_until_ready
 from tests.ports import reserve_ports
+from tests.waiting import HANG_TIMEOUT
 
 T = TypeVar("T")
-TIMEOUT = 180.0
-"""Seconds for one step. It takes about one, but this host may be busy."""
 _CONFIG = f"""
 network.allow = ["127.0.0.0/8"]
 exec.functions = ["{FUNCTION}"]
@@ -30,7 +29,7 @@ programs = ["{FUNCTION}"]
 
 def poll(ask: Callable[[], T]) -> T:
     """Return the first true answer, or the last one when the time is up."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + HANG_TIMEOUT
     interval = 0.1
     while not (answer := ask()) and time.monotonic() < deadline:
         time.sleep(interval)

@@ -12,13 +12,14 @@ import pytest
 
 from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver
-from tests.combinations.mesh import TIMEOUT, Mesh
+from tests.combinations.mesh import Mesh
 from tests.combinations.rounds import play_round
 from tests.combinations.sources import SOURCES
 from tests.combinations.test_combinations import ROUNDS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
 from tests.plugins.tables.targets import TARGETS
+from tests.waiting import HANG_TIMEOUT
 
 _CASES = (
     "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column",
@@ -54,7 +55,7 @@ class HandoverDriver(TaskDriver):
         variables["COLLECT_TOKEN"] = self._mesh.admin_token
         done = subprocess.run(
             [COMMAND[0], *arguments], cwd=root, env=os.environ | variables, capture_output=True, text=True,
-            check=False, timeout=TIMEOUT,
+            check=False, timeout=HANG_TIMEOUT,
         )  # fmt: skip
         assert done.returncode == 0, done.stderr
         return done.stderr

@@ -9,6 +9,7 @@ from pathlib import Path
 from collect_node import Client
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, node
+from tests.waiting import HANG_TIMEOUT
 
 __all__ = ["node"]
 PAGE = DOCS / "client.md"
@@ -20,7 +21,7 @@ def test_the_example_collects_a_file(node: RunningNode, tmp_path: Path) -> None:
     example = "\n".join(read_blocks(PAGE, "python"))
     environ = {**os.environ, "COLLECT_URL": node.url, "XDG_STATE_HOME": str(tmp_path)}
     environ["COLLECT_TOKEN"] = node.headers["Authorization"].split()[1]
-    output = subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, env=environ, timeout=60)
+    output = subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, env=environ, timeout=HANG_TIMEOUT)
     assert output.decode().splitlines() == ["2", "succeeded 3", "succeeded 3", "422 /priority", "3"]
 
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT
+
 pytestmark = pytest.mark.processes
 
 
@@ -29,7 +31,7 @@ async def read_printed_url(tmp_path: Path, http: str, mesh: str, **environ: str)
     assert process.stdout is not None
     line = b""
     try:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not line.startswith(b"http "):
                 line = await process.stdout.readline()
                 assert line, "it has ended"

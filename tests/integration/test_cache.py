@@ -22,6 +22,7 @@ from tests.node.running import get_join_token, make_local_config, wait_until_rea
 from tests.ports import reserve_ports
 from tests.scenarios.mesh import wait_until
 from tests.servers import run_redis
+from tests.waiting import HANG_TIMEOUT
 
 ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 
@@ -103,7 +104,7 @@ async def test_the_check_of_redis_can_be_cancelled_at_any_moment(tmp_path: Path,
         for _ in range(turns):
             await asyncio.sleep(0)
         watch.cancel()
-        await asyncio.wait([watch], timeout=30)
+        await asyncio.wait([watch], timeout=HANG_TIMEOUT)
         assert watch.cancelled()
 
 

@@ -17,6 +17,7 @@ from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.waiting import HANG_TIMEOUT
 
 
 class DeterministicSource(CountSource):
@@ -143,7 +144,7 @@ async def test_no_commit_while_no_replica_takes_the_letters(
     with monkeypatch.context() as patch:
         patch.setattr("node.services.tasks.dead_letters.LetterWrites._write_fact", disk_is_full)
         task = await submit_task(client, "unsteady")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while "the disk is full" not in str(await client.list_errors(task)):
                 await asyncio.sleep(0.02)
         assert not store.commits

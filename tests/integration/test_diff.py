@@ -99,7 +99,7 @@ async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Repli
         assert len([at for at in await task.client.list_shards(found.companion) if at.id.startswith("users/")]) == 4
         repaired = await task.client.diff("follow", repair=True, streams=["users", "notes"], yes=True)
         assert (repaired.state, list_rows(repaired)) == ("repaired", planted), repaired
-    await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "an equal mirror", 60)
+    await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "an equal mirror")
     assert (await task.client.diff("follow")).state == "equal"
     assert [at.name for at in (await task.client.list_tasks()).items] == ["follow"]
     await task.client.delete_task("follow")
@@ -263,7 +263,7 @@ async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replicat
         return next((str(at) for at in alerts if "rows differ" in str(at)), None)
 
     await task.client.change_settings({"alerts.wait": 0})
-    assert "12,000 in the sink" in await wait_until(find_alert, "the alert", 90)
+    assert "12,000 in the sink" in await wait_until(find_alert, "the alert")
     await task.client.apply(spec)
     stream = (await task.client.diff("users")).streams[0]
     assert (stream.changed, stream.truncated) == (12000, True)
@@ -277,7 +277,7 @@ async def test_an_idle_task_catches_up_and_a_paused_one_says_so(task: Replicatio
     await task.change_source("DELETE FROM users WHERE id = 1")
     assert (await task.client.diff("follow")).state == "equal"
     await task.client.control_task("follow", "pause")
-    await wait_until(lambda: asyncio.to_thread(lambda: not task.source.fetch_rows(ACTIVE_SLOTS)), "the pause", 60)
+    await wait_until(lambda: asyncio.to_thread(lambda: not task.source.fetch_rows(ACTIVE_SLOTS)), "the pause")
     await task.change_source("DELETE FROM users WHERE id = 2")
     (stream,) = (await task.client.diff("follow")).streams
     assert (stream.extra, "the task is paused" in stream.notes[0]) == (1, True)

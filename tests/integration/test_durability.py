@@ -11,6 +11,7 @@ from node.app import NodeApp
 from state.replication import replicator
 from state.replication.messages import StoredAck
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.waiting import HANG_TIMEOUT, NEVER
 
 TASK = b'{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "every 1d"}'
 
@@ -35,5 +36,5 @@ async def test_the_durability_of_a_request_overrides_the_setting(
             monkeypatch.setattr(
                 apps[1].driver, "send", lambda to, message: isinstance(message, StoredAck) or send(to, message)
             )
-        async with AsyncClient([apps[0].url], timeout=120) as client, asyncio.timeout(60):  # no second try
+        async with AsyncClient([apps[0].url], timeout=NEVER) as client, asyncio.timeout(HANG_TIMEOUT):  # no second try
             assert (await client.submit_batch(TASK, durability=asked)).durability == disks

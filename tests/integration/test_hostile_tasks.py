@@ -20,6 +20,7 @@ from msgspec.json import encode
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.waiting import HANG_TIMEOUT
 
 SECRET = 'Zq7/kP+x "w"&<é>~Vb41'
 SECRET_REFERENCE = {"secret": "KEY"}
@@ -211,7 +212,7 @@ async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: AttackH
     (folder / "a.jsonl.gz").write_bytes(gzip.compress((b'{"a":"' + b"x" * 99_991 + b'"}\n') * 100) * 11)
     source, sink = {"plugin": "jsonl", "path": "a.jsonl.gz"}, {"plugin": "jsonl", "path": "out"}
     task = await lab.client.submit_task({"tenant": "bomb", "source": source, "sink": sink, "limits": {"shards": 1}})
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while "quota" not in str(await lab.client.request("GET", f"/v1/tasks/{task.id}/shards", list)):
             assert (await lab.client.get_task(task.id)).state != "succeeded"
             await asyncio.sleep(0.1)

@@ -28,6 +28,7 @@ from tests.integration import test_postgresql_changes as postgresql
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until
 from tests.servers import run_mongodb
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ACCOUNTS, BALANCE = 300, 100
@@ -60,9 +61,9 @@ class Replication:
         """Run the task to its end. The first call submits it. Raises if the run fails."""
         submitted, self._submitted = self._submitted, True
         if submitted:
-            await self.client.run("follow", timeout=60)
+            await self.client.run("follow", timeout=HANG_TIMEOUT)
         else:
-            await self.client.wait(await self.client.submit(self.build_spec(sink, **source)), timeout=60)
+            await self.client.wait(await self.client.submit(self.build_spec(sink, **source)), timeout=HANG_TIMEOUT)
 
     def select_rows(self, query: str) -> list[tuple[Any, ...]]:
         with contextlib.closing(sqlite3.connect(self.mesh.root / "copy.db", timeout=60)) as connection:
@@ -137,7 +138,7 @@ async def check_sums(task: Replication, states: int) -> None:
     query = "SELECT sum(balance), sum(balance * balance) FROM (SELECT balance FROM accounts UNION ALL SELECT balance FROM savings)"  # noqa: E501
     seen, chance = set[int](), random.Random(states)
     with keep_writing(lambda: commit_transaction(task.source, chance)):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while len(seen) < states:
                 await asyncio.sleep(0.02)
                 with contextlib.suppress(sqlite3.OperationalError):  # before the first load has ended
@@ -251,7 +252,7 @@ async def test_odd_names_do_not_stop_the_log(task: Replication, postgresql: str)
 async def test_documents_of_several_shapes_fit_into_csv(task: Replication) -> None:
     task.source.rows.insert_many([{"_id": number, name: 1} for number, name in enumerate("abab")])
     spec = {**task.build_spec({"plugin": "csv", "path": "out"}), "limits": {"batch_records": 1}}
-    await task.client.wait(await task.client.submit(spec), timeout=60)
+    await task.client.wait(await task.client.submit(spec), timeout=HANG_TIMEOUT)
     assert sum(len(file.read_text().splitlines()) - 1 for file in task.mesh.root.glob("out/rows/*.csv")) == 4
 
 

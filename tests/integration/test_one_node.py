@@ -154,7 +154,7 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
                 seen = await client.list_shards(task.id)
                 return all(shard.state in ("pending", "succeeded") for shard in seen)
 
-            await wait_until(is_idle, "no shard runs any more", within=10)
+            await wait_until(is_idle, "no shard runs any more")
             before = (await client.get_task(task.id)).run
             assert before is not None
             assert 0 < before.records.written < 6000

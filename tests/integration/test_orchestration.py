@@ -21,6 +21,7 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_for_end, wait_until
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.processes
 
@@ -71,7 +72,7 @@ async def wait_for_runs(client: AsyncClient, name: str, count: int) -> list[Run]
         runs = await client.list_runs(name)
         return runs if sum(run.state in TERMINAL for run in runs) >= count else None
 
-    runs = await wait_until(list_ended_runs, f"{count} runs of {name}", 30)
+    runs = await wait_until(list_ended_runs, f"{count} runs of {name}")
     assert len(runs) == count
     return runs
 
@@ -81,7 +82,7 @@ async def wait_for_reason(client: AsyncClient, name: str, text: str) -> Task:
         task = await client.get_task(name)
         return task if text in (task.reason or "") else None
 
-    return await wait_until(find_reason, f"{name}: {text}", 30)
+    return await wait_until(find_reason, f"{name}: {text}")
 
 
 def query(file: Path, statement: str) -> list[Any]:
@@ -349,7 +350,7 @@ async def test_the_examples_of_the_documentation_form_a_chain(
     assert not (await client.list_tasks(name="report")).items
     assert await apply_files(report, orders) == 0
     assert "does not exist" not in capsys.readouterr().err
-    assert (await client.wait("report", timeout=30)).records == 1
+    assert (await client.wait("report", timeout=HANG_TIMEOUT)).records == 1
 
 
 @pytest.mark.parametrize("streams", [False, True])

@@ -375,7 +375,7 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(
             assert task.state not in ("failed", "succeeded"), task
             return len(read_tables(sink)[1]) >= goal
 
-        await wait_until(has_arrived, "new changes arrive", 60, 0.3)
+        await wait_until(has_arrived, "new changes arrive", every=0.3)
 
     async def find_busy_node(side: str) -> Node | None:
         base = sink if side == "out" else source

@@ -282,7 +282,7 @@ async def test_rows_directly_follow_changes_of_their_table(task: Replication) ->
         "ALTER TABLE t RENAME TO w; ALTER TABLE u RENAME TO t; ALTER TABLE w RENAME TO u; UPDATE u SET v = 'y'",
     ):
         await task.change_source(script)
-        await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "equal tables", 60, 0.3)
+        await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "equal tables", every=0.3)
     assert await task.client.list_errors("follow") == []
 
 

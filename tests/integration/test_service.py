@@ -19,7 +19,7 @@ from node.service import Service, ServiceHost
 from node.services.catalog import SERVICES
 from node.spec.effective import decode_spec
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 
 class ReadNote(Call[str], name="note"):
@@ -103,7 +103,7 @@ async def test_a_custom_service_adds_routes_checks_and_shared_records(other: Nod
         assert (await client.submit_task({**task, "name": "note"})).name == "note"
         with pytest.raises(ProblemError, match="no task may be called notes"):
             await client.replace_task("note", {**task, "name": "notes"}, yes=True)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while "notes are an example with 2 authors" not in "\n".join((await client.get_cluster()).warnings):
                 await asyncio.sleep(0.05)
         await wait_until((other.config.node.data_dir / "authors").exists, "the authors are saved")

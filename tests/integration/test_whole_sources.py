@@ -24,6 +24,7 @@ from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = [
     pytest.mark.slow,
@@ -85,9 +86,9 @@ async def test_hidden_rows_are_an_error_unless_allowed(
     with pytest.raises(ProblemError, match="row-level security"):
         await client.request("POST", "/v1/tasks/try", dict, body=json.dumps(spec).encode())
     with pytest.raises(RunFailed, match=r"row-level security.*allow_hidden_rows"):
-        await client.wait(await client.submit(spec), timeout=60)
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
     allowed = build_spec(source | {"allow_hidden_rows": True})
-    await client.wait(await client.submit(allowed), timeout=60)
+    await client.wait(await client.submit(allowed), timeout=HANG_TIMEOUT)
     run = (await client.get_task(allowed["name"])).run
     assert run is not None
     assert run.records.written == 2
@@ -181,14 +182,14 @@ async def test_a_source_that_went_back_is_reported(
 
         async def run_with(*ids: int) -> str:
             set_ids([*ids])
-            await client.run(name, timeout=60)
+            await client.run(name, timeout=HANG_TIMEOUT)
             task = await client.get_task(name)
             assert task.run is not None
             assert len(list_rewinds(task, ["earlier"])) == len(task.run.warnings), "a site would report it"
             return "".join(task.run.warnings)
 
         set_ids([1])
-        await client.wait(await client.submit(spec), timeout=60)
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
         assert not await run_with(1), "`start` is not a cursor"
         assert not await run_with(10, 100)
         assert not await run_with(), "it has no rows"
@@ -200,7 +201,7 @@ async def test_a_source_that_went_back_is_reported(
         if kind != "http":  # it keeps no state
             assert "new rows below the cursor" in await run_with(10, 11)
             assert "new rows below the cursor" in await run_with(10, 11, 200), "the copy still lacks the row"
-            await client.run(name, full_refresh=True, yes=True, timeout=60)
+            await client.run(name, full_refresh=True, yes=True, timeout=HANG_TIMEOUT)
             assert not await run_with(10, 11, 200)
 
 
@@ -209,9 +210,9 @@ async def test_a_redis_stream_that_went_back_is_reported(client: AsyncClient, re
     spec = build_spec(source, mode="incremental")
     with Redis.from_url(redis) as server:
         server.xadd("went-back", {"n": 1}, id="100-0")
-        await client.wait(await client.submit(spec), timeout=60)
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
         assert not (await client.get_task(spec["name"])).warnings
         server.delete("went-back")
         server.xadd("went-back", {"n": 2}, id="9-0")
-    await client.run(spec["name"], timeout=60)
+    await client.run(spec["name"], timeout=HANG_TIMEOUT)
     assert "went back" in str((await client.get_task(spec["name"])).warnings)

@@ -19,8 +19,8 @@ from node.app import NodeApp
 from node.config.config import KEYS, Config, load_config
 from node.service import Service
 from node.services.catalog import SERVICES
-from tests.node.transport.kit import wait_until
 from tests.scenarios.mesh import make_member_token
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 T = TypeVar("T")
 FLAGS = {name for name, key in KEYS.items() if key.flag}
@@ -77,7 +77,7 @@ class RunningNode:
         started: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(target=asyncio.run, args=(self._serve(started),), daemon=True)
         self._thread.start()
-        self._loop = started.result(30)
+        self._loop = started.result(HANG_TIMEOUT)
         self.url = self.app.url
         self.headers = {"Authorization": f"Bearer {self.app.api_token.path.read_text().strip()}"}
         """For a bare request. `AsyncClient` finds the token."""
@@ -99,18 +99,18 @@ class RunningNode:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run this on the loop of the node."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(HANG_TIMEOUT)
 
     def close(self) -> None:
         """Leave the mesh and end."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stopping.set)
-            self._thread.join(30)
+            self._thread.join(HANG_TIMEOUT)
 
 
 async def wait_for_task(client: AsyncClient, ref: str) -> Task:
     """Wait until the task has ended, and return it."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while (task := await client.get_task(ref)).state not in TERMINAL:
             await asyncio.sleep(0.01)
     return task

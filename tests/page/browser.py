@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 
 from collect_node import AsyncClient
+from tests.waiting import HANG_TIMEOUT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page
@@ -19,7 +20,7 @@ BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-c
 """The headless shell comes first, because the whole browser draws its own interface for each new tab."""
 CHROMIUM_PATH = next(filter(None, map(shutil.which, BROWSERS)), None)
 NEEDS_BROWSER = pytest.mark.skipif(CHROMIUM_PATH is None, reason="needs Chromium")
-TIMEOUT_MS = 120_000
+TIMEOUT_MS = 1000 * HANG_TIMEOUT
 AXE_PATH = Path(__file__).parents[2] / ".node-servers/node_modules/axe-core/axe.min.js"
 DESKTOP, PHONE = (1280, 800), (390, 844)
 FIND_VIOLATIONS = """async () => (await axe.run({ preload: false, resultTypes: ['violations'] })).violations

@@ -16,6 +16,7 @@ from node.services.page.service import FILES, SECURITY_HEADERS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import YEARLY_TASK, create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
+from tests.waiting import HANG_TIMEOUT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
@@ -52,7 +53,7 @@ async def create_example_tasks(node: RunningNode) -> None:
             task = await client.submit_task(make_spec(name, file, schedule="0 0 1 1 *"))
             (node.root / file).unlink()
             await client.control_task(task.id, "run")
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while len((await client.list_tasks(last_run="failed")).items) < 2:
                 await asyncio.sleep(0.05)
 

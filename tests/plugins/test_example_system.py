@@ -74,7 +74,6 @@ async def test_the_page_adds_a_connection_and_a_task_that_uses_it(port: int, tmp
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))
         async with AsyncClient([node.url]) as client, launch_chromium() as browser, new_tab(browser) as tab:
-            tab.page.set_default_timeout(20_000)
             await client.add_connection("wrong", f"acme://me:guess@127.0.0.1:{port}/sales")
             with pytest.raises(ProblemError, match="the password is wrong"):
                 await client.test_connection("wrong")

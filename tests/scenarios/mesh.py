@@ -26,6 +26,7 @@ from node.address import shift_port
 from node.security.join_tokens import JoinToken
 from node.security.keys import load_cluster_key
 from tests.ports import reserve_ports
+from tests.waiting import HANG_TIMEOUT
 
 T = TypeVar("T")
 COMMAND = Path(sys.executable).with_name("collect-node")
@@ -36,9 +37,6 @@ BANNER = re.compile(
 )
 MAX_LOG_CHARS = 6000
 """characters of each log that a failed test shows"""
-TIMEOUT = 180.0
-"""Seconds after which a wait counts as a hang. When several meshes start their workers at once on two cores, a run
-may write its first record only after 50 s."""
 
 
 def make_member_token(data_dir: Path, join_address: str) -> str:
@@ -49,7 +47,7 @@ def make_member_token(data_dir: Path, join_address: str) -> str:
 
 
 async def wait_until(
-    ask: Callable[[], Awaitable[T | None]], what: str, within: float = TIMEOUT, every: float = 0.05
+    ask: Callable[[], Awaitable[T | None]], what: str, within: float = HANG_TIMEOUT, every: float = 0.05
 ) -> T:
     """Poll `ask`, and return its first true answer. Retry while a node does not answer."""
     end = time.monotonic() + within
@@ -165,7 +163,7 @@ class Node:
             self.build_command(*more),
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=HANG_TIMEOUT,
             check=False,
             env=self._build_environ(),
         )
@@ -193,7 +191,7 @@ class Node:
 
     async def wait_for_exit(self) -> int:
         assert self._process is not None
-        return await asyncio.to_thread(self._process.wait, 30)
+        return await asyncio.to_thread(self._process.wait, HANG_TIMEOUT)
 
     async def have_workers_ended(self) -> bool:
         """Whether the workers of a killed node have ended too."""
@@ -271,7 +269,7 @@ class Mesh:
                 text = node.log.read_text(errors="replace") if node.log.exists() else "never started"
                 print(f"---- node {node.name} {node.id}\n{text[-MAX_LOG_CHARS:]}")
 
-    async def wait_until_ready(self, nodes: Sequence[Node] | None = None, within: float = TIMEOUT) -> None:
+    async def wait_until_ready(self, nodes: Sequence[Node] | None = None, within: float = HANG_TIMEOUT) -> None:
         """Every one of `nodes` sees all of them alive and ready."""
         wanted = nodes or self.nodes
         ids = {node.id for node in wanted}
@@ -314,7 +312,7 @@ async def fetch_shards(node: Node, ref: str) -> list[Shard]:
         return await client.list_shards(ref)
 
 
-async def wait_for_end(node: Node, ref: str, within: float = TIMEOUT) -> Task:
+async def wait_for_end(node: Node, ref: str, within: float = HANG_TIMEOUT) -> Task:
     """Wait until `node` sees that the task has ended, and return the task."""
     return await wait_until(
         lambda: _fetch_if_ended(node, ref), f"node {node.name} sees the end of task {ref}", within, 0.1
@@ -326,7 +324,7 @@ async def _fetch_if_ended(node: Node, ref: str) -> Task | None:
     return task if task.state in TERMINAL else None
 
 
-async def wait_for_records(node: Node, ref: str, records: int, within: float = TIMEOUT) -> Task:
+async def wait_for_records(node: Node, ref: str, records: int, within: float = HANG_TIMEOUT) -> Task:
     """The task, as soon as so many records are written.
 
     Records count at the end of their shard, or after ten seconds. So half of a short run is over before the first do.

@@ -36,14 +36,14 @@ async def wait_for_counts(node: Node, **states: int) -> None:
             tasks = (await client.get_cluster()).tasks
         return all(tasks.get(state, 0) == number for state, number in states.items())
 
-    await wait_until(has_counts, f"node {node.name} counts {states}", 20, 0.3)
+    await wait_until(has_counts, f"node {node.name} counts {states}", every=0.3)
 
 
 async def wait_until_archived(nodes: list[Node], batches: int) -> None:
     async def is_archived() -> bool:
         return all(len(list_archived(node)) >= batches for node in nodes)
 
-    await wait_until(is_archived, f"{batches} batches in every archive", 40, 0.5)
+    await wait_until(is_archived, f"{batches} batches in every archive", every=0.5)
 
 
 async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_p
                 runs = await client.list_runs("kept")
             return len(runs) == 2 and all(run.state == "succeeded" for run in runs)
 
-        await wait_until(has_run_twice, "the named task ran again", 20, 0.2)
+        await wait_until(has_run_twice, "the named task ran again", every=0.2)
         await wait_until_archived(mesh.nodes, 4)
 
         for node in mesh.nodes:
@@ -177,5 +177,5 @@ async def test_a_newcomer_gets_the_archive_and_serves_it_alone(tmp_path: Path) -
         async def is_answering() -> bool:
             return (await fetch_task(late, ids[0])).state == "succeeded"
 
-        await wait_until(is_answering, "the newcomer answers for what others did", 30, 0.3)
+        await wait_until(is_answering, "the newcomer answers for what others did", every=0.3)
         await wait_for_counts(late, succeeded=TASKS)

@@ -49,8 +49,8 @@ async def _wait_until_equal(mesh: Mesh, ids: list[str]) -> None:
     """Every node tells of every task, and all disks hold the same envelopes and content."""
 
     for node in mesh.nodes:
-        await wait_until(partial(_lists_all, node, ids), f"{node.name} tells of all tasks", 30)
-    await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", 30, 1.0)
+        await wait_until(partial(_lists_all, node, ids), f"{node.name} tells of all tasks")
+    await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", every=1.0)
 
 
 @pytest.mark.campaign
@@ -68,7 +68,7 @@ async def test_an_old_backup_rejoins_under_a_new_boot(tmp_path: Path) -> None:
         await _stop_node(restored)
         ids += await _submit_tasks(other, 5)
         _restore_backup(backup, restored)
-        await wait_until(partial(_has_clock_reached, after_backup), "the clock tells the lives apart, by seconds", 10)
+        await wait_until(partial(_has_clock_reached, after_backup), "the clock tells the lives apart, by seconds")
         await restored.start()
         ids += await _submit_tasks(restored, 30)
         await mesh.wait_until_ready()

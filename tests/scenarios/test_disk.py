@@ -53,7 +53,7 @@ async def test_a_full_disk_refuses_new_tasks_and_keeps_old_ones(tmp_path: Path, 
             assert not refused.value.problem.state_changed
             assert {task.id async for task in client.iter_tasks()} == set(kept)
         ballast.unlink()
-        kept.append((await wait_until(lambda: submit_task(node, SPEC), "intake is open again", 10)).id)
+        kept.append((await wait_until(lambda: submit_task(node, SPEC), "intake is open again")).id)
         node.send_signal(signal.SIGKILL, workers=True)
         await node.wait_for_exit()
         await node.start()
@@ -100,13 +100,13 @@ async def test_a_damaged_log_is_refused_and_salvaged(tmp_path: Path) -> None:
         await mesh.wait_until_ready()
         assert list((broken.data / "log").glob("*.damaged"))
         async with broken.open_client() as client:
-            await wait_until(lambda: _has_all_tasks(client, ids), "the salvaged node tells of all tasks", 20)
+            await wait_until(lambda: _has_all_tasks(client, ids), "the salvaged node tells of all tasks")
         await _kill_others(mesh, broken.name)
 
         async def all_there() -> list[Task]:
             return [await fetch_task(broken, ref) for ref in ids]
 
-        assert [task.id for task in await wait_until(all_there, "it has every task itself", 30)] == ids
+        assert [task.id for task in await wait_until(all_there, "it has every task itself")] == ids
         assert len(others) == 2
 
 
@@ -135,7 +135,7 @@ async def test_damaged_records_are_fetched_again_for_good(tmp_path: Path) -> Non
         assert f"{log} is damaged at byte 0 " in stderr
         await broken.start("--salvage")
         await mesh.wait_until_ready()
-        await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", 30, 1.0)
+        await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", every=1.0)
         for node in mesh.nodes:
             await node.kill()
         await broken.start()  # what was fetched lies behind what needs it, and this start finds its way alone
@@ -144,7 +144,7 @@ async def test_damaged_records_are_fetched_again_for_good(tmp_path: Path) -> Non
         async def all_there() -> bool:
             return all([(await fetch_task(broken, ref)).id == ref for ref in ids])
 
-        await wait_until(all_there, "it has every task itself", 30)
+        await wait_until(all_there, "it has every task itself")
 
 
 async def are_disks_equal(mesh: Mesh) -> bool:
@@ -162,7 +162,7 @@ async def _kill_others(mesh: Mesh, name: str) -> None:
         states = {member.id: member.state for member in (await fetch_cluster(mesh.get_node(name))).nodes}
         return all(states.get(node.id) == "dead" for node in rest)
 
-    await wait_until(sees_others_dead, "the others are declared dead", 30)
+    await wait_until(sees_others_dead, "the others are declared dead")
 
 
 @pytest.mark.root
@@ -185,11 +185,11 @@ async def test_a_node_that_cannot_write_its_disk_gives_up_its_slots(tmp_path: Pa
             blames_disk = seen.reason is not None and "disk" in seen.reason and not seen.ready
             return blames_disk and seen.state == "alive" and sick.id not in await fetch_stewards()
 
-        await wait_until(given_up, "the node without a disk stewards nothing", 20)
+        await wait_until(given_up, "the node without a disk stewards nothing")
         ballast.unlink()
 
         async def has_slots_again() -> bool:
             return sick.id in await fetch_stewards()
 
         await mesh.wait_until_ready()
-        await wait_until(has_slots_again, "it has its slots again", 30)
+        await wait_until(has_slots_again, "it has its slots again")

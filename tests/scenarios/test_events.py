@@ -8,6 +8,7 @@ import pytest
 
 from collect_node import AsyncClient
 from tests.scenarios.mesh import LAN_SETUP, Mesh, submit_task
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.processes
 
@@ -28,13 +29,13 @@ async def test_any_node_streams_the_events_of_every_task(tmp_path: Path) -> None
                     members.append((event.data["name"], event.data["state"]))
 
         async def wait_for_events(wanted: set[str]) -> None:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(HANG_TIMEOUT):
                 while not wanted <= ended.keys():
                     assert not following.done(), following.result()
                     await asyncio.sleep(0.05)
 
         following = asyncio.create_task(follow_events())
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not ended:  # it has begun to listen
                 await submit_task(mesh.nodes[1], SPEC)
                 await asyncio.sleep(0.05)
@@ -43,7 +44,7 @@ async def test_any_node_streams_the_events_of_every_task(tmp_path: Path) -> None
         assert len({task.steward for task in tasks}) > 1, "else one stream would have been enough"
         mesh.nodes[2].send_signal(signal.SIGKILL)
         await mesh.nodes[2].wait_for_exit()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while (mesh.nodes[2].name, "dead") not in members:
                 await asyncio.sleep(0.05)
         late = [(await submit_task(mesh.nodes[number % 2], SPEC)).id for number in range(TASKS)]

@@ -121,4 +121,4 @@ async def _wait_until_dead(survivor: Node, gone: list[Node]) -> None:
     async def sees() -> bool:
         return ids <= {node.id for node in (await fetch_cluster(survivor)).nodes if node.state == "dead"}
 
-    await wait_until(sees, "the survivor declares both dead", 30)
+    await wait_until(sees, "the survivor declares both dead")

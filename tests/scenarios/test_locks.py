@@ -26,7 +26,7 @@ async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) ->
     async def get() -> Lock | None:
         return await hold_lock(node, name, holder, ttl=ttl)
 
-    return await wait_until(get, f"node {node.name} gets lock {name}", 40)
+    return await wait_until(get, f"node {node.name} gets lock {name}", 40)  # before a lock of 60 s expires
 
 
 async def wait_until_voting(*nodes: Node) -> None:
@@ -38,7 +38,7 @@ async def wait_until_voting(*nodes: Node) -> None:
                 await client.get_lock("any")
             return True
 
-        await wait_until(is_answering, f"node {node.name} deals with locks", 40)
+        await wait_until(is_answering, f"node {node.name} deals with locks")
 
 
 def get_status(caught: "pytest.ExceptionInfo[ProblemError]") -> int:
@@ -77,7 +77,7 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
                 return error.problem.status == 409 and "bob" in str(error)
             raise AssertionError("a renewed what it has lost")
 
-        await wait_until(knows_lock_lost, "the node that was frozen learns that its lock is lost", 30)
+        await wait_until(knows_lock_lost, "the node that was frozen learns that its lock is lost")
         async with b.open_client() as client:
             assert not (await client.release_lock("import", second.token)).held
         third = await wait_for_lock(a, "import", "alice")

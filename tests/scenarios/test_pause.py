@@ -26,7 +26,7 @@ async def wait_for_reason(node: Node, task: str, words: str) -> None:
     async def has_reason() -> bool:
         return words in ((await fetch_task(node, task)).reason or "")
 
-    await wait_until(has_reason, f"node {node.name} says {words!r}", 40)
+    await wait_until(has_reason, f"node {node.name} says {words!r}")
 
 
 @pytest.mark.campaign

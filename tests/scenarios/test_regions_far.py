@@ -86,7 +86,7 @@ async def wait_until_measured(node: Node, url: str) -> None:
     async def has_moved() -> bool:
         return (await submit_task(node, later)).region != REGIONS[node.name]
 
-    await wait_until(has_moved, f"{node.name} knows which region is near {url}", 30, 0.2)
+    await wait_until(has_moved, f"{node.name} knows which region is near {url}", every=0.2)
 
 
 async def collect_url(node: Node, url: str, out: str, **more: object) -> Task:
@@ -108,7 +108,7 @@ async def serve_record(folder: Path, host: str, inside: Sequence[str] = ()) -> A
     command = [*inside, sys.executable, "-m", "http.server", str(PORT), *where]
     server = await asyncio.create_subprocess_exec(*command, stdout=DEVNULL, stderr=DEVNULL)
     try:
-        await wait_until(lambda: _is_listening(host), "the HTTP server listens", 20)
+        await wait_until(lambda: _is_listening(host), "the HTTP server listens")
         yield f"http://{host}:{PORT}/one.json"
     finally:
         server.kill()

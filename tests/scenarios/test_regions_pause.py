@@ -35,7 +35,7 @@ async def test_in_a_cut_between_regions_a_task_goes_on_at_home_alone(tmp_path: P
             reasons = [(await fetch_task(us, submitted.id)).reason or "" for submitted in (task, free)]
             return all("waits for region eu" in reason for reason in reasons)
 
-        await wait_until(are_waiting, "the others have the slots, and say what they wait for", 30)
+        await wait_until(are_waiting, "the others have the slots, and say what they wait for")
         for submitted in (task, free):
             assert (await wait_for_end(eu, submitted.id)).state == "succeeded"
             assert (await fetch_task(us, submitted.id)).state != "succeeded"

@@ -97,7 +97,7 @@ async def test_any_node_answers_for_any_task(tmp_path: Path) -> None:
                 seen = await fetch_task(other, ref)
                 return (seen.state, seen.priority) == ("paused", 7)
 
-            await wait_until(is_updated, "another node tells of the pause and the priority", 10)
+            await wait_until(is_updated, "another node tells of the pause and the priority")
         for turn, ref in enumerate(ids):
             async with mesh.nodes[(turn + 2) % 3].open_client() as client:
                 await client.control_task(ref, "cancel")

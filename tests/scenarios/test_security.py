@@ -114,7 +114,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
                 member = await fetch_member(node, node)
                 return member is not None and member.load["refused"] > 0
 
-            await wait_until(has_refused, f"{node.name} has turned the revoked node away", 10)
+            await wait_until(has_refused, f"{node.name} has turned the revoked node away")
         assert "generation" in (await run_collect(b, "token", "revoked", "-o", "json"))
         await thief.kill()
         await thief.start("--join", b.token)
@@ -128,7 +128,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
         async def has_logged_hint() -> bool:
             return "To readmit it, run `collect token readmit-node NAME` on one of them" in thief.log.read_text()
 
-        await wait_until(has_logged_hint, "the revoked node says what it can be, and the remedy", 20)
+        await wait_until(has_logged_hint, "the revoked node says what it can be, and the remedy")
         assert "was revoked" in thief.log.read_text() or "refused the key" in thief.log.read_text()
         await run_collect(b, "token", "readmit-node", thief.id)
         assert "nothing found" in await run_collect(b, "token", "revoked")

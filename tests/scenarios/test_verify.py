@@ -23,6 +23,7 @@ from tests.scenarios.mesh import (
     wait_until,
 )
 from tests.scenarios.test_disk import SEED
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.processes
 
@@ -38,7 +39,7 @@ async def run_verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]]
         collect, "cluster", "verify", "-o", "json", "--url", node.url, *flags,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    out, err = await asyncio.wait_for(process.communicate(), 90)
+    out, err = await asyncio.wait_for(process.communicate(), HANG_TIMEOUT)
     assert process.returncode is not None
     assert out, err.decode()
     answer = json.loads(out)
@@ -131,7 +132,7 @@ async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> No
             async with broken.open_client() as client:
                 return {task.id async for task in client.iter_tasks()} == ids
 
-        await wait_until(all_there, "the mended node tells of all tasks alone", 30)
+        await wait_until(all_there, "the mended node tells of all tasks alone")
 
 
 @pytest.mark.campaign
@@ -146,7 +147,7 @@ async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: 
                 member.id == away.id and member.state == "dead" for member in (await fetch_cluster(broken)).nodes
             )
 
-        await wait_until(is_dead, "nothing is on its way to the killed node", 30)
+        await wait_until(is_dead, "nothing is on its way to the killed node")
         ids = {(await submit_task(broken, SCHEDULED_SPEC)).id for _ in range(30)}
         log = find_largest_log(broken)
         flip_bytes(log, list(range(1000, log.stat().st_size - 100, 400)))
@@ -156,7 +157,7 @@ async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: 
         async def is_repaired() -> bool:
             return not log.exists()
 
-        await wait_until(is_repaired, "the node that resends does without the damaged file", 30)
+        await wait_until(is_repaired, "the node that resends does without the damaged file")
         await other.start()
         await mesh.wait_until_ready()
         assert (await run_verify(other))[:2] == (0, [])
@@ -180,7 +181,7 @@ async def test_a_node_alone_loses_nothing_while_it_runs(tmp_path: Path) -> None:
             async with alone.open_client() as client:
                 return {task.id async for task in client.iter_tasks()} == ids
 
-        await wait_until(all_there, "it still has every task", 30)
+        await wait_until(all_there, "it still has every task")
 
 
 @pytest.mark.campaign

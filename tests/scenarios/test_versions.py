@@ -54,7 +54,6 @@ async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, lat
                 await wait_until(
                     partial(has_warning, first, f"the mesh speaks {PROTOCOL} until all are upgraded"),
                     "a warning",
-                    30,
                 )
         assert not await has_warning(first, "several protocols")
         for node in mesh.nodes:
@@ -106,4 +105,4 @@ async def test_a_directory_of_a_later_format_is_refused(tmp_path: Path) -> None:
         async def is_readable() -> bool:
             return (await fetch_task(node, ref)).id == ref
 
-        await wait_until(is_readable, "nothing was lost by the refusal", 30)
+        await wait_until(is_readable, "nothing was lost by the refusal")

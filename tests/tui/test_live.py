@@ -17,6 +17,7 @@ from node.service import Service
 from node.services.catalog import SERVICES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
+from tests.waiting import HANG_TIMEOUT
 from tui.keys import handle_key
 from tui.pages import MESH_PAGES, TASK_PAGES
 from tui.view import (
@@ -56,7 +57,9 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
 def run_tui(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
     environ = {**ENVIRON, "HOME": str(cwd)}
     command = [sys.executable, "-P", "-m", "tui", *argv]
-    return subprocess.run(command, env=environ, cwd=cwd, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(
+        command, env=environ, cwd=cwd, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
+    )
 
 
 def test_once_prints_one_plain_frame_to_a_pipe(node: RunningNode, tmp_path: Path) -> None:
@@ -77,7 +80,7 @@ def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> 
         "--url",
         node.url,
     ]
-    shown = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    shown = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False)
     assert "1/1 nodes" in shown.stdout
 
 
@@ -95,7 +98,7 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     def run_top(*flags: str) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-P", "-c", "from node.cli import main; main()", "top", "--once", *flags]
         return subprocess.run(
-            command, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+            command, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
         )
 
     both = run_top("--also", "prod")
@@ -137,7 +140,7 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
         os.write(terminal, b"?")
         wait_for_text(terminal, "keys")
         os.write(terminal, b"xq")
-        assert view.wait(30) == 0
+        assert view.wait(HANG_TIMEOUT) == 0
     os.close(screen)
     os.close(terminal)
 
@@ -158,7 +161,7 @@ async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None
         assert [row.id for row in build_task_rows(watcher.snapshot, looking)] == [done]
         assert format_list_title(watcher.snapshot, 1).startswith("tasks  1 of ")
         following = asyncio.create_task(watcher.follow_events())
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not any(line.endswith("feed-done  succeeded") for line in watcher.events):  # it ended before
                 await asyncio.sleep(0.05)
         following.cancel()
@@ -226,7 +229,7 @@ async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) 
         looking = UiState(filter="slow")
         await watcher.refresh_snapshot(looking, rows=50)
         looking, _ = handle_key(looking, "enter", watcher.snapshot)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not any(shard.node for shard in watcher.snapshot.shards):
                 await watcher.refresh_snapshot(looking, rows=50)
         assert watcher.snapshot.task is not None

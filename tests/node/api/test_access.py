@@ -14,6 +14,7 @@ from node.api.auth import ApiToken, TokenFileError, read_token
 from node.problems import Refused
 from node.security.access_tokens import AccessTokens
 from node.security.keys import generate_cluster_key
+from tests.waiting import HANG_TIMEOUT
 
 
 @pytest.mark.parametrize(
@@ -104,7 +105,7 @@ async def test_a_replaced_token_is_accepted_and_wrong_tokens_are_logged(
     assert "the-second" not in caplog.text
     following = asyncio.create_task(token.reload_forever())
     file.write_text("the-second-token-2\n")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while not await is_accepted("the-second-token-2"):
             await asyncio.sleep(0.01)
     assert not await is_accepted("the-first-token-1")

@@ -16,6 +16,7 @@ from node.problems import Refused
 from node.services.tasks import bulk_routes
 from tests.node.api.conftest import serve_routes
 from tests.node.running import RunningNode
+from tests.waiting import HANG_TIMEOUT, NEVER
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 JSON_HEADER = "Content-Type: application/json\r\n"
@@ -43,13 +44,14 @@ async def test_an_idle_connection_is_closed_to_admit_a_new_client() -> None:
             writer.close()
 
 
-async def test_a_burst_of_connections_stays_within_the_connection_limit() -> None:
+async def test_a_burst_of_connections_stays_within_the_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.api.server.IDLE_TIMEOUT", NEVER)
     async with serve_routes(max_connections=3) as url:
         many = await asyncio.gather(*[connect_and_send(url) for _ in range(50)])
         async with ClientSession(url) as session, session.get("/small") as answer:
             assert answer.status == 200
         ended = 0
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_TIMEOUT):
             for reader, _ in many[:-3]:
                 ended += await reader.read() == b""
         assert ended == 47
@@ -89,14 +91,16 @@ async def test_an_idle_connection_is_evicted_before_an_active_one() -> None:
             writer.close()
 
 
-async def test_the_oldest_connection_is_evicted_if_all_are_active() -> None:
+async def test_the_oldest_connection_is_evicted_if_all_are_active(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.api.server.IDLE_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.api.request.BODY_TIMEOUT", NEVER)
     async with serve_routes(max_connections=2) as url:
         busy_connections = [await connect_and_send(url, INCOMPLETE_REQUEST) for _ in range(2)]
         for reader, _ in busy_connections:
             assert b" 100 " in await reader.readline(), "it is under way"
         async with ClientSession(url) as session, session.get("/small") as answer:
             assert answer.status == 200
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_TIMEOUT):
             assert await busy_connections[0][0].read() == b"\r\n"
         for _, writer in busy_connections:
             writer.close()
@@ -135,9 +139,10 @@ async def test_a_small_task_is_accepted_while_the_body_budget_is_used_up(
 
 async def test_a_batch_upload_that_times_out_gets_408(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_routes, "BATCH_TIMEOUT", 1e-9)
+    monkeypatch.setattr(bulk_routes, "BODY_TIMEOUT", NEVER)
     head = f"POST /v1/tasks/batch HTTP/1.1\r\n{node.raw_headers}Content-Type: application/x-ndjson\r\n"
     reader, writer = await connect_and_send(node.url, f"{head}Content-Length: 9\r\n\r\n\n")
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         answer = await reader.readuntil(b"}")
     assert b" 408 " in answer
     assert b"not all of it within 1e-09 s" in answer

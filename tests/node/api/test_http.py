@@ -23,7 +23,7 @@ from node.files import DataDirectory
 from node.problems import build_refusal
 from tests.node.api.conftest import ROUTES, make_route, serve_routes
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
@@ -100,7 +100,7 @@ async def test_a_client_that_disconnects_from_a_stream_logs_no_error(caplog: pyt
             response = await http.get("/endless")
             assert await response.content.read(9) == b"x" * 9
             response.close()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_TIMEOUT):
             await ended.wait()
     assert "broke off" not in caplog.text
 
@@ -175,7 +175,7 @@ async def test_a_token_of_the_operator_replaces_the_one_of_the_mesh(tmp_path: Pa
 
 
 async def wait_until_accepted(client: AsyncClient) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while True:
             with suppress(ProblemError):
                 await client.get_cluster()
@@ -251,7 +251,7 @@ async def test_the_client_lists_and_controls_the_nodes_of_a_mesh(tmp_path: Path)
 
 async def receive_events(client: AsyncClient, count: int, **arguments: Any) -> list[tuple[str, str, dict[str, Any]]]:
     events = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_TIMEOUT):
         stream = client.stream_events(**arguments)
         async for event in stream:
             events.append((event.id, event.kind, event.data))
@@ -310,7 +310,8 @@ async def test_an_idle_event_stream_sends_heartbeats(http: ClientSession, monkey
 
 async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parts that answer a request had ended before it, and the node waited for an answer in vain."""
-    monkeypatch.setattr("node.api.server.SHUTDOWN_TIMEOUT", 600)
+    monkeypatch.setattr("node.api.server.SHUTDOWN_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.api.server.IDLE_TIMEOUT", NEVER)
     node = RunningNode(tmp_path)
     node.run(wait_until_ready(node.app))
 
@@ -329,7 +330,7 @@ async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypat
         await response.content.readuntil(b"\n\n")
         await ask()
         asking = asyncio.create_task(ask_again())
-        async with asyncio.timeout(25):
+        async with asyncio.timeout(HANG_TIMEOUT / 2):  # `close` stops waiting after the whole limit
             await asyncio.to_thread(node.close)
         assert b'"state":"left"' in await response.content.read(), "it ends with what happened last"
         await asking

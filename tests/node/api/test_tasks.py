@@ -16,6 +16,7 @@ from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.bulk_routes import MAX_CONCURRENT_SUBMITS
 from node.services.tasks.submit import TaskSubmits
 from tests.node.running import RunningNode, wait_for_task
+from tests.waiting import HANG_TIMEOUT
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 YEARLY_TASK = {**VALID_TASK, "schedule": "0 0 1 1 *"}
@@ -340,7 +341,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
         task = await client.submit_task({**YEARLY_TASK, "tenant": "broken", "name": file.stem, "source": source})
         file.unlink()
         await client.control_task(task.id, "run")
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while len((await client.list_tasks(tenant="broken", last_run="failed")).items) < 2:
             await asyncio.sleep(0.05)
     async with http.get("/v1/failures") as response:
@@ -436,7 +437,7 @@ async def test_a_scheduled_task_runs_now_and_stays_scheduled(client: AsyncClient
     task = await client.submit_task(YEARLY_TASK)
     assert task.state == "scheduled"
     await client.control_task(task.id, "run")
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while not (runs := await client.list_runs(task.id)) or runs[0].state != "succeeded":
             await asyncio.sleep(0.05)
     assert (await client.get_task(task.id)).state == "scheduled"

@@ -3,7 +3,6 @@
 import gzip
 import shutil
 import subprocess
-import time
 import tomllib
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from node.cli.failures import FAILED, PARTLY, USAGE
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from tests.node.backup.conftest import CliRunner
+from tests.waiting import block_until
 
 RESTORE = "backup restore backup --identity key"
 
@@ -154,10 +154,7 @@ def test_a_run_continues_when_its_task_moves_back(collect: CliRunner) -> None:
 
 def test_a_moved_run_keeps_its_definition_although_the_task_was_edited(collect: CliRunner) -> None:
     collect.submit_task("edited", 5000, wait=False, mode="full", incremental=None, limits={"rate": 20})
-    deadline = time.monotonic() + 60
-    while not (collect.run_json("show edited").get("run") or {}).get("records", {}).get("read"):
-        assert time.monotonic() < deadline, "the run has read nothing"
-        time.sleep(0.05)
+    block_until(lambda: (collect.run_json("show edited").get("run") or {}).get("records", {}).get("read"))
     (collect.root / "other.jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(10_000, 15_000)))
     Path("task.json").write_text(Path("task.json").read_text().replace("edited.jsonl", "other.jsonl"))
     collect("task apply task.json --yes")

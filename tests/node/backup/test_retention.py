@@ -18,7 +18,7 @@ from node.services.retention.service import RetentionService
 from plugins.files.writing.commits import OWNER_FILE
 from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 LINES = """\
 {"n": 0, "who": "ann", "at": "2001-01-01"}
@@ -133,7 +133,7 @@ def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: CliRunner, 
     async def submit() -> list[str]:
         specs = (make_task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
         call, me = lab.app.driver.rpc.call_node, lab.app.core.me
-        answers = await asyncio.gather(*(call(me, SubmitTaskFile(item, None), timeout=30) for item in specs))
+        answers = await asyncio.gather(*(call(me, SubmitTaskFile(item, None), timeout=HANG_TIMEOUT) for item in specs))
         async with AsyncClient([lab.url]) as client:
             return [(await wait_for_task(client, answer[0])).id for answer in answers]
 
@@ -242,11 +242,11 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
         await wait_until_ready(app)
         async with AsyncClient([app.url]) as client:
             await wait_for_task(client, (await client.submit_task(make_task(tmp_path, "out"))).id)
-            await wait_until(lambda: has_dead_letter_on_disk(tmp_path / ".a"), within=60)
+            await wait_until(lambda: has_dead_letter_on_disk(tmp_path / ".a"))
             changes = {"retention.default": {"dead_letters": "1ms", "records": "1d", "field": "at"}}
             await client.request("PATCH", "/v1/config", dict[str, Any], body=json.dumps({"changes": changes}).encode())
-            await wait_until(lambda: not has_dead_letter_on_disk(tmp_path / ".a"), within=60)
-            await wait_until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
+            await wait_until(lambda: not has_dead_letter_on_disk(tmp_path / ".a"))
+            await wait_until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text())
             assert (await client.list_dead_letters("out")).items == []
             assert [line.finding async for line in client.verify_data(deep=True) if line.finding] == []
     finally:

@@ -23,7 +23,7 @@ from node.cli.commands import COMMANDS
 from node.cli.tasks.watch import TaskLines
 from tests.bench.load import run_benchmark
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 YEARLY = {"schedule": "0 0 1 1 *"}
 """A schedule that keeps a task from ending during the test."""
@@ -621,7 +621,9 @@ def test_help_loads_no_heavy_library() -> None:
         "import sys\nfrom node.cli.app import run_command\nassert run_command(['--help']) == 0\n"
         "print(sorted({'aiohttp', 'yaml', 'zmq', 'pycrdt', 'rich.live'} & set(sys.modules)))"
     )
-    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    shown = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT, check=True
+    )
     assert shown.stdout.splitlines()[-1] == "[]"
 
 

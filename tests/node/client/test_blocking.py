@@ -28,6 +28,7 @@ from collect_node import (
 )
 from collect_node.schema.spec import TaskFile
 from tests.node.running import RunningNode, node
+from tests.waiting import HANG_TIMEOUT
 
 __all__ = ["node"]
 E = TypeVar("E", bound=ClientError)
@@ -151,7 +152,7 @@ def test_one_client_works_in_a_running_loop_in_threads_and_after_a_fork(client: 
         assert list(threads.map(count_records, range(8))) == [10] * 8
     child = multiprocessing.get_context("fork").Process(target=count_records)
     child.start()
-    child.join(60)
+    child.join(HANG_TIMEOUT)
     assert child.exitcode == 0
     assert count_records() == 10
     assert pickle.loads(pickle.dumps(client)).get_node_health()

@@ -22,6 +22,7 @@ from node.services.catalog import SERVICES
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import get_server_url, open_host, serve_services
+from tests.waiting import HANG_TIMEOUT, NEVER
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 
@@ -293,7 +294,8 @@ async def test_an_answer_of_another_service_is_an_error() -> None:
     await runner.cleanup()
 
 
-async def test_events_continue_through_another_node(nodes: Nodes) -> None:
+async def test_events_continue_through_another_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "STREAM_TIMEOUT", NEVER)
     first, second = nodes
     kinds: list[str] = []
     async with AsyncClient([first.url, second.url]) as client:
@@ -305,7 +307,7 @@ async def test_events_continue_through_another_node(nodes: Nodes) -> None:
                     return
 
         following = asyncio.create_task(follow())
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while "before" not in kinds:
                 first.host.events.publish("before", {"task": "a"})
                 await asyncio.sleep(0.01)

@@ -5,8 +5,6 @@ import pickle
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import get_type_hints
 
@@ -15,6 +13,7 @@ import pytest
 
 from collect_node import CopyFailed, InvalidInput, NotInstalled, copy
 from node.cli.copy.command import copy_data
+from tests.waiting import NEVER, block_until
 
 pytestmark = pytest.mark.slow
 SLOW_COPY = """
@@ -28,14 +27,7 @@ def _surroundings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    Path("in.csv").write_text("id\n" + "".join(f"{n}\n" for n in range(2000)))
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    Path("in.csv").write_text("id\n" + "".join(f"{n}\n" for n in range(20 * NEVER)))
 
 
 def test_each_option_of_the_command_is_a_keyword() -> None:
@@ -76,7 +68,7 @@ def test_a_timeout_stops_the_copy() -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_the_child_hides_its_arguments_and_ends_with_its_caller(number: int) -> None:
     with subprocess.Popen([sys.executable, "-c", SLOW_COPY], stderr=subprocess.DEVNULL) as caller:
-        wait_until(lambda: list(Path("state").glob("collect/**/*.log")) or caller.poll())
+        block_until(lambda: list(Path("state").glob("collect/**/*.log")) or caller.poll())
         children = psutil.Process(caller.pid).children(recursive=True)
         assert children
         assert "canary" not in str([(child.cmdline(), child.environ()) for child in children])
@@ -88,5 +80,5 @@ def test_the_child_hides_its_arguments_and_ends_with_its_caller(number: int) -> 
         except psutil.NoSuchProcess:
             return True
 
-    wait_until(lambda: all(map(is_gone, children)))
+    block_until(lambda: all(map(is_gone, children)))
     assert not Path("out.jsonl").exists()

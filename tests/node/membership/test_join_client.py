@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import random
+from functools import partial
+
+import pytest
 
 from node.membership.join_client import (
     MAX_CONCURRENT_JOINS,
@@ -10,17 +13,21 @@ from node.membership.join_client import (
     MAX_UNTRUSTED_JOINS,
     JoinAttempts,
     JoinResult,
+    join_with_key,
 )
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
 from node.security.roster import Roster, RosterEntry
-from tests.node.transport.kit import new_keys, open_gated_context, wait_until
+from tests.node.transport.kit import new_keys, open_gated_context
+from tests.waiting import NEVER, wait_until
 
 
-async def test_a_flood_of_guessed_addresses_does_not_block_a_seed() -> None:
+async def test_a_flood_of_guessed_addresses_does_not_block_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Listeners that never answer, ports of another mesh, and one true member that was named by hand."""
+    monkeypatch.setattr("node.membership.join_client.CONNECT_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.membership.join_client.join_with_key", partial(join_with_key, within=NEVER))
     hung: list[asyncio.StreamWriter] = []
     with contextlib.ExitStack() as stack:
         server = await asyncio.start_server(lambda _, writer: hung.append(writer), "127.0.0.1", 0)
@@ -53,7 +60,7 @@ async def test_a_flood_of_guessed_addresses_does_not_block_a_seed() -> None:
             introductions.try_join((doors[1].bound_address,), untrusted=True)
         assert len(introductions._tasks) == MAX_UNTRUSTED_JOINS < MAX_CONCURRENT_JOINS
         introductions.try_join((doors[0].bound_address,))
-        await wait_until(lambda: met, within=2.0)
+        await wait_until(lambda: met)
         assert [answer.server.id for answer in met] == [member.id]
         assert len(introductions.failures) <= MAX_RECORDED_FAILURES
         await introductions.close()

@@ -27,6 +27,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, NodeKeys, generate_cluster_key
 from node.security.roster import Roster, RosterEntry
 from tests.node.transport.kit import new_keys, open_gated_context
+from tests.waiting import HANG_TIMEOUT
 
 
 def make_entry(keys: NodeKeys, boot: int = 1) -> RosterEntry:
@@ -252,7 +253,7 @@ async def test_a_closed_port_is_an_error_at_once(member: JoinServerHarness) -> N
 
 async def wait_until_rebound(server: JoinServer) -> None:
     """Wait until the port has the new key. Do not probe it: the old listener accepts for a moment after its unbind."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while server._rebinding is not None:
             await asyncio.sleep(0.01)
 

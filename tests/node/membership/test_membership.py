@@ -25,8 +25,9 @@ from node.security.roster import ROSTER_FILE
 from node.transport.base import CannotBind
 from node.transport.plane import ZmqPlane
 from tests.node.membership.nodes import MembershipMesh, MembershipNode
-from tests.node.transport.kit import open_gated_context, wait_until
+from tests.node.transport.kit import open_gated_context
 from tests.ports import reserve_ports
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -123,8 +124,7 @@ async def test_no_old_messages_wait_for_a_dead_member(mesh: MembershipMesh) -> N
             plane.start(lambda _, payload: heard.append(payload[2:]))
             await wait_until(
                 lambda: any(isinstance(message, Sync) for message in _unpack_messages(heard)),
-                "it is sought",
-                60.0,  # one of the two dead is sought each three seconds, by chance
+                "it is sought",  # one of the two dead is sought each three seconds, by chance
             )
             await asyncio.sleep(0.5)
     assert not [m for m in _unpack_messages(heard) if isinstance(m, Dead) and m.id == other.id]

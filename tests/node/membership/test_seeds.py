@@ -20,7 +20,7 @@ from node.membership import seeds as formerly
 from node.membership import seeds as seeds_module
 from node.membership.seeds import FormerAddresses, SeedDiscovery, UnresolvedName, resolve_seed
 from tests.node.membership.proposing import record_proposals
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 SERVICE = "_collect-node._tcp.example.org"
 
@@ -159,7 +159,7 @@ async def test_former_addresses_are_tried_until_a_member_is_met(monkeypatch: pyt
     places = [f"192.0.2.{number}:8703" for number in range(10)]
     proposed: set[tuple[str, ...]] = set()
     former = FormerAddresses(places, rng=random.Random(1), is_needed=lambda: len(proposed) < len(places))
-    await asyncio.wait_for(former.run(lambda *addresses: proposed.add(addresses)), 10)
+    await asyncio.wait_for(former.run(lambda *addresses: proposed.add(addresses)), HANG_TIMEOUT)
     assert proposed == {(place,) for place in places}
 
 

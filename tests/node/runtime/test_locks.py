@@ -21,8 +21,8 @@ from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
 from tests.node.runtime.alone import open_lone_locks
-from tests.node.transport.kit import wait_until
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +93,7 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
         own_locks = TaskLocks(ask_of(locks), "t", lambda: "task 1")
         others = TaskLocks(ask_of(locks), "t", lambda: "task 2")
         async with own_locks.hold("x", ttl=1) as lock:
-            await asyncio.wait_for(over.wait(), 20)  # it is renewed meanwhile
+            await asyncio.wait_for(over.wait(), HANG_TIMEOUT)  # it is renewed meanwhile
             lock.require_held()
             seen = await locks.read("t", "x")
             assert (seen.holder, seen.token) == ("task 1", lock.number)
@@ -135,7 +135,7 @@ async def test_locks_reach_plugins_on_the_loop_and_in_workers(tmp_path: Path, so
         )  # fmt: skip
         await runner.start()
         runner.submit_job(job({"plugin": source, "total": 3}, {"plugin": "file", "path": "out.json"}))
-        report = await asyncio.wait_for(ended, 20)
+        report = await asyncio.wait_for(ended, HANG_TIMEOUT)
         assert (report.state, report.counts.written) == ("done", 3), report.error
         await runner.close()
         after = await locks.acquire("default", "count", holder="bob", ttl=60, key="k")

@@ -7,6 +7,7 @@ import pytest
 
 from node.files import CannotStart
 from node.runtime.promises import MIN_REWRITE_BYTES, LeaseFile
+from tests.waiting import HANG_TIMEOUT
 
 ITEMS = [b"one", b"two" * 50, b"three"]
 
@@ -19,7 +20,7 @@ def open_lease_file(path: Path) -> tuple[LeaseFile, list[bytes]]:
 def write_items(file: LeaseFile, items: list[bytes], *, whole: bool = False) -> None:
     done = threading.Event()
     file.submit_records(items, done.set, as_snapshot=whole)
-    assert done.wait(10)
+    assert done.wait(HANG_TIMEOUT)
 
 
 def test_promises_are_read_as_they_were_written(tmp_path: Path) -> None:

@@ -1,8 +1,6 @@
-"""What tests with real sockets share: a node's identity, its gate, and waiting for a condition."""
+"""What tests with real sockets share: a node's identity and its gate."""
 
-import asyncio
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import zmq
@@ -12,15 +10,6 @@ from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster, RosterEntry
 from node.transport.base import SyncContext
 from node.transport.gate import ZapHandler
-
-TIMEOUT = 20.0
-
-
-async def wait_until(condition: Callable[[], object], what: str = "", within: float = TIMEOUT) -> None:
-    deadline = time.monotonic() + within
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {within} s: {what or condition}"
-        await asyncio.sleep(0.01)
 
 
 def new_keys() -> NodeKeys:

@@ -8,7 +8,7 @@ from zmq.utils.monitor import parse_monitor_message
 from node.membership.join_client import HANDSHAKE_FAILURES
 from node.security.keys import KeyPair
 from node.transport.base import SyncContext
-from tests.node.transport.kit import TIMEOUT
+from tests.waiting import HANG_TIMEOUT
 
 
 def is_admitted(address: str, server_key: bytes, pair: KeyPair | None) -> bool:
@@ -21,10 +21,10 @@ def is_admitted(address: str, server_key: bytes, pair: KeyPair | None) -> bool:
             client.curve_serverkey = server_key
         with client.get_monitor_socket() as monitor:
             client.connect(f"tcp://{address}")
-            deadline = time.monotonic() + TIMEOUT
+            deadline = time.monotonic() + HANG_TIMEOUT
             while monitor.poll(max(0, int((deadline - time.monotonic()) * 1000))):
                 event = parse_monitor_message(monitor.recv_multipart())["event"]
                 if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, *HANDSHAKE_FAILURES):
                     client.disable_monitor()
                     return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
-    raise AssertionError(f"no handshake with {address} within {TIMEOUT} s")
+    raise AssertionError(f"no handshake with {address} within {HANG_TIMEOUT} s")

@@ -11,8 +11,9 @@ from node.security.keys import NodeKeys
 from node.security.roster import Roster
 from node.transport.base import MessageTooLarge, Transport
 from node.transport.plane import ZmqPlane
-from tests.node.transport.kit import make_roster, new_keys, open_gated_context, wait_until
+from tests.node.transport.kit import make_roster, new_keys, open_gated_context
 from tests.node.transport.memory import MemoryPlane, Network
+from tests.waiting import wait_until
 
 MAX_MESSAGE_BYTES = 1000
 HWM = 20

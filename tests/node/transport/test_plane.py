@@ -17,8 +17,9 @@ from node.security.roster import Roster, RosterEntry
 from node.transport.base import CannotBind, SyncContext, SyncSocket
 from node.transport.gate import InsecureLibzmq, ZapHandler, require_secure_libzmq
 from node.transport.plane import ZmqPlane, close_connection
-from tests.node.transport.kit import make_roster, new_keys, open_gated_context, wait_until
+from tests.node.transport.kit import make_roster, new_keys, open_gated_context
 from tests.node.transport.strangers import is_admitted
+from tests.waiting import wait_until
 
 
 class PlaneNode:
@@ -134,7 +135,7 @@ class RecordingProxy:
                 writer.write(self.captured[at : at + 64])
                 await writer.drain()
                 await asyncio.sleep(0.005)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(20):  # libzmq ends any unfinished handshake after 30 s
                 while await reader.read(65536):
                     pass
         ended = reader.at_eof() or isinstance(reader.exception(), ConnectionError)

@@ -15,7 +15,8 @@ from gossip.identity import NodeId
 from node.security.keys import NodeKeys
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.plane import ZmqPlane
-from tests.node.transport.kit import make_roster, new_keys, open_gated_context, wait_until
+from tests.node.transport.kit import make_roster, new_keys, open_gated_context
+from tests.waiting import wait_until
 
 
 def run_receiver(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:

@@ -33,7 +33,7 @@ from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.bridges.step import ProgramStep
 from plugins.option_decoding import OptionErrors, decode_options
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
 COUNTER = """n=${COLLECT_CURSOR:-0}; while [ $n -lt 8 ]; do n=$((n + 1)); echo "{\\"id\\": $n}"
@@ -123,9 +123,9 @@ async def test_a_child_that_keeps_the_output_open_is_not_awaited(
 ) -> None:
     monkeypatch.setattr("plugins.bridges.process.LINGER_SECONDS", 0.1)
     script = """sleep 600 & sleep 0.3; printf '{"id": 1}'"""
-    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, script, timeout=30))) == [1]
+    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, script, timeout=HANG_TIMEOUT))) == [1]
     with pytest.raises(Retryable, match="exit status 3"):
-        await read_batches(await bridge.make_plugin(ExecSource, "sleep 600 & exit 3", timeout=30))
+        await read_batches(await bridge.make_plugin(ExecSource, "sleep 600 & exit 3", timeout=HANG_TIMEOUT))
 
 
 async def test_a_child_may_pass_on_the_last_records(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:

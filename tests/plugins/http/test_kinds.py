@@ -12,6 +12,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent
 from plugins.http import sign_in
 from plugins.http.template import render_template
 from tests.plugins.http_server import ITEMS, NOW, FakeApi, respond_with, serve_api
+from tests.waiting import HANG_TIMEOUT
 
 
 @pytest.fixture
@@ -398,7 +399,7 @@ async def test_children_are_requested_side_by_side_and_come_in_order(api: FakeAp
         now, most = now + 1, max(most, now + 1)
         if now >= 3:
             several.set()
-        await asyncio.wait_for(several.wait(), 20)
+        await asyncio.wait_for(several.wait(), HANG_TIMEOUT)
         await asyncio.sleep(0.01 * (8 - int(request.path[-1])))
         now -= 1
         return web.json_response([{"in": request.path[-1]}], status=500 if request.path[-1] == "3" else 200)

@@ -6,6 +6,7 @@ import asyncpg
 import pytest
 
 from plugins.postgresql.pages import copy_page
+from tests.waiting import HANG_TIMEOUT
 
 
 @pytest.mark.parametrize("count", [1, 100_000], ids=["by the last row", "early"])
@@ -16,6 +17,6 @@ async def test_the_connection_answers_after_a_page_was_filled(postgresql: str, c
             connection, f"SELECT repeat('x', 100) FROM generate_series(1, {count})", [], ["text"], 50
         )
         assert (len(page.rows), page.truncated) == (1, True)
-        assert await asyncio.wait_for(connection.fetchval("SELECT 7"), 60) == 7
+        assert await asyncio.wait_for(connection.fetchval("SELECT 7"), HANG_TIMEOUT) == 7
     finally:
         connection.terminate()

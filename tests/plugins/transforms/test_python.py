@@ -23,7 +23,7 @@ from collect_node.plugin.types import build_schema
 from collect_node.schema.results import RunResult
 from plugins.transforms.arrow_batches import ArrowBatch
 from tests.node.running import RunningNode, wait_until_ready
-from tests.node.transport.kit import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 CODE = """\
 import pyarrow as pa
@@ -158,7 +158,7 @@ class Route:
 
     def run(self, function: str, **keys: Any) -> RunResult:
         (task,) = self.client.submit(self.build_spec(function, **keys))
-        return self.client.wait(task.id, check=False, timeout=60)
+        return self.client.wait(task.id, check=False, timeout=HANG_TIMEOUT)
 
     def convert(self, function: str, source: str, suffix: str) -> Path:
         """Copy a file into a file."""
@@ -375,5 +375,5 @@ def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route, node
     with pytest.raises(ClientError, match="would start over"):
         route.client.apply(spec)
     route.client.apply(spec, reload=True)
-    route.client.wait(route.name, timeout=60)
+    route.client.wait(route.name, timeout=HANG_TIMEOUT)
     assert route.read_copy() == [(1, "two"), (2, "two"), (3, "two"), (4, "two")]

@@ -18,8 +18,8 @@ from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
 from plugins.web.page import extract_html_page
 from plugins.web.urls import resolve_links
-from tests.node.transport.kit import wait_until
 from tests.plugins.http_server import FakeApi, serve_api
+from tests.waiting import wait_until
 
 
 def make_links(*targets: str) -> str:

@@ -10,8 +10,7 @@ import pytest
 from state.storage.log import LogLocation
 from state.storage.writer import LogWriter
 from tests.state.storage.files import read_all
-
-WAIT = 20.0
+from tests.waiting import HANG_TIMEOUT
 
 
 def test_records_become_durable_in_order_and_are_reported_once(tmp_path: Path) -> None:
@@ -82,12 +81,12 @@ def test_a_refusing_disk_stalls_and_nothing_is_lost(
     done: list[int] = []
     writer.start()
     writer.submit_records([b"one"], lambda _: done.append(1))
-    assert stalled.wait(WAIT)
+    assert stalled.wait(HANG_TIMEOUT)
     assert writer.stalled is not None
     writer.submit_records([b"two"], lambda _: done.append(2))
     assert done == []
     full.clear()
-    assert recovered.wait(WAIT)
+    assert recovered.wait(HANG_TIMEOUT)
     writer.close()
     assert done == [1, 2]
     assert len(stalls) == 2
@@ -110,7 +109,7 @@ def test_closing_does_not_wait_for_a_disk_that_refuses(tmp_path: Path, monkeypat
         patch.setattr(os, "fdatasync", refuse)
         writer.start()
         writer.submit_records([b"never"], done.append)
-        assert stalled.wait(WAIT)
+        assert stalled.wait(HANG_TIMEOUT)
         writer.close()
     assert done == []
     log, replayed = read_all(tmp_path)
@@ -135,7 +134,7 @@ def test_a_call_runs_between_the_records_before_and_after_it(tmp_path: Path) -> 
     writer.start()
     deadline = threading.Event()
     writer.submit_call(lambda: None, deadline.set)
-    assert deadline.wait(WAIT)
+    assert deadline.wait(HANG_TIMEOUT)
     writer.close()
     assert events == ["first", "call", "call", "called", "second"]  # tried again when the disk refused
 

@@ -21,6 +21,7 @@ from tests.node.provider import RULES, FakeOidcProvider, serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.ports import reserve_ports
 from tests.servers import ROOT, find_program, run_server
+from tests.waiting import HANG_TIMEOUT
 
 Capture = pytest.CaptureFixture[str]
 
@@ -169,7 +170,7 @@ async def test_sign_in_at_a_real_provider(
         setting = json.dumps({"issuer": issuer, "rules": RULES, **client})
         assert await asyncio.to_thread(run_command, ["config", "set", "access.oidc", setting]) == OK
         login = asyncio.create_task(run_cli(f"access login --port {port}"))
-        await fill_in_forms(await asyncio.wait_for(links.get(), 60), user)
+        await fill_in_forms(await asyncio.wait_for(links.get(), HANG_TIMEOUT), user)
         await login
         assert outcome in "".join(capsys.readouterr())
         assert await run_cli("access logout") == OK

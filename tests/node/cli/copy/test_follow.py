@@ -9,7 +9,6 @@ import shutil
 import signal
 import sqlite3
 import subprocess
-import time
 import tomllib
 import uuid
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
+from tests.waiting import block_until
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -41,10 +41,7 @@ LOG, OUTPUT = Path("follow.log"), Path("follow.out")
 
 
 def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline, LOG.read_text()
-        time.sleep(0.1)
+    block_until(condition, LOG.read_text, every=0.1)
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.node.cli.copy.conftest import COMMAND, read_result
+from tests.waiting import block_until
 
 MAX_MODULES = 950
 """Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""
@@ -62,10 +63,7 @@ def test_a_forked_worker_holds_nothing_of_the_command_and_dies_with_it() -> None
             assert {Path(f"/proc/{worker.pid}/fd/{number}").readlink() for number in (0, 1)} == {Path(os.devnull)}
         finally:
             command.kill()
-    deadline = time.monotonic() + 60
-    while worker.is_running() and Path(f"/proc/{worker.pid}/exe").exists():  # a zombie has none
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    block_until(lambda: not (worker.is_running() and Path(f"/proc/{worker.pid}/exe").exists()))  # a zombie has none
 
 
 async def test_the_services_of_a_mesh_start_when_a_plugin_needs_them() -> None:

@@ -10,7 +10,6 @@ import re
 import signal
 import subprocess
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from tests.node.cli.copy.conftest import COMMAND, _home, locate_state
 from tests.node.cli.copy.test_servers import run_psql
 from tests.plugins.databases import connect_session
 from tests.servers import POSTGRESQL, find_program
+from tests.waiting import block_until
 
 __all__ = ["_home"]
 
@@ -89,13 +89,6 @@ def require_no_traces(source: str) -> None:
     assert [*locate_state().glob("migrations/*")] == []
 
 
-def wait_until(condition: Callable[[], object], explain: Callable[[], str] = str) -> None:
-    deadline = time.monotonic() + 200
-    while not condition():
-        assert time.monotonic() < deadline, explain()
-        time.sleep(0.05)
-
-
 class Migration:
     """A running command."""
 
@@ -109,7 +102,7 @@ class Migration:
         return self._log.read_text() + self._log.with_suffix(".out").read_text()
 
     def wait_for(self, condition: Callable[[], object]) -> None:
-        wait_until(lambda: condition() or self.process.poll() is not None, self.read_text)
+        block_until(lambda: condition() or self.process.poll() is not None, self.read_text)
         assert self.process.poll() is None, self.read_text()
 
     def wait_until_ready(self, count: int = 1) -> None:
@@ -117,7 +110,7 @@ class Migration:
 
     def wait_for_end(self, code: int) -> str:
         """Return all that it has printed."""
-        wait_until(lambda: self.process.poll() is not None, self.read_text)
+        block_until(lambda: self.process.poll() is not None, self.read_text)
         text = self.read_text()
         assert self.process.returncode == code, text
         assert "Traceback" not in text, text

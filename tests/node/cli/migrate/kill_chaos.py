@@ -21,10 +21,10 @@ from tests.node.cli.migrate.conftest import (
     run_application,
     run_migration,
     start_migration,
-    wait_until,
 )
 from tests.node.cli.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
 from tests.plugins.databases import ScratchDatabase
+from tests.waiting import block_until
 
 
 @pytest.mark.parametrize("follows", [False, True], ids=["once", "follow"])
@@ -86,7 +86,7 @@ def test_enter_cuts_over_a_live_mysql_whose_structure_is_translated(mysql8: str,
     with log.open("w") as file, subprocess.Popen(command, stdin=terminal, stdout=file, stderr=file) as process:
         try:
             with run_application(source.url, FORUM_WRITES):
-                wait_until(lambda: READY in log.read_text() or process.poll() is not None)
+                block_until(lambda: READY in log.read_text() or process.poll() is not None)
                 source.run("SET sql_mode = ''", "INSERT INTO visits VALUES (2, '0000-00-00')")
             os.write(keyboard, b"\n")
             assert process.wait(200) == 0, log.read_text()

@@ -31,6 +31,7 @@ from node.cli.failures import FAILED, OK, PARTLY
 from tests.node.cli.copy.conftest import COMMAND
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
+from tests.waiting import HANG_TIMEOUT, block_until
 
 SECRET = "private"
 MASK = {"plugin": "fields", "mask": {"email": "redact"}}
@@ -140,16 +141,15 @@ class Origin:
         line = f"run NAME {options}" if self.is_submitted else "submit task.json"
         self.is_submitted = True
         output = self.collect(line)
-        output += self.collect("task wait NAME --timeout 20s", *((FAILED, PARTLY) if fails else (OK,)))
+        output += self.collect(f"task wait NAME --timeout {HANG_TIMEOUT:g}s", *((FAILED, PARTLY) if fails else (OK,)))
         return output + self.collect("show NAME") + self.collect("task errors NAME")
 
     def wait_for_records(self, counter: str, count: int) -> None:
-        for _ in range(600):
+        def has_records() -> bool:
             run = json.loads(self.collect("show NAME -o json"))["run"] or {}
-            if run.get("records", {}).get(counter, 0) >= count:
-                return
-            threading.Event().wait(0.1)
-        pytest.fail(f"fewer than {count} records were {counter}")
+            return bool(run.get("records", {}).get(counter, 0) >= count)
+
+        block_until(has_records, lambda: f"fewer than {count} records were {counter}", every=0.1)
 
     def select(self, columns: str, table: str = "people") -> list[tuple[Any, ...]]:
         return query_sqlite(self.folder / "copy.db", f"SELECT {columns} FROM {table} ORDER BY id")
@@ -452,7 +452,7 @@ def test_a_mask_key_stays_bound_between_copies_and_after_their_handover(origin: 
     add_row(origin, 4)
     origin.is_submitted = True
     assert "continues where the command ended" in origin.collect(f"submit {file}")
-    origin.collect("task wait NAME --timeout 20s", OK, FAILED)
+    origin.collect(f"task wait NAME --timeout {HANG_TIMEOUT:g}s", OK, FAILED)
     assert "HASH_KEY has changed" in origin.run(fails=True)
     assert origin.select("email") == list_hashes("second key", 3)
     store_key("second key")

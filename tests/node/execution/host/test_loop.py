@@ -4,6 +4,7 @@ import asyncio
 import time
 
 from node.execution.host.loop import MAX_WAITING_JOBS, JobLoop, TimeSlice
+from tests.waiting import HANG_TIMEOUT
 
 
 async def test_jobs_that_yield_and_then_wait_do_not_block_the_queue() -> None:
@@ -21,7 +22,7 @@ async def test_jobs_that_yield_and_then_wait_do_not_block_the_queue() -> None:
     for _ in range(3 * MAX_WAITING_JOBS):
         lanes.add("waits")
     lanes.add("quick")
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while not ran:
             await asyncio.sleep(0)
     assert ran == ["quick"]

@@ -31,6 +31,7 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
 from plugins.net import NetworkRules
 from plugins.registry import Registry
+from tests.waiting import HANG_TIMEOUT
 
 ROW_COUNT = 3000
 
@@ -195,7 +196,7 @@ async def test_two_nodes_whose_workers_are_killed_change_nothing(place: CsvCopyH
     for node in nodes:
         node.submit_job(job)
     kills = 0
-    async with asyncio.timeout(40):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while not any(report.state == "done" for report in reports):
             await asyncio.sleep(rng.uniform(0.2, 0.5))
             for pid in rng.choice(nodes).list_worker_pids() if kills < 4 else ():

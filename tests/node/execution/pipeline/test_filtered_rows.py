@@ -11,6 +11,7 @@ import pytest
 from collect_node import Client
 from tests.node.execution.pipeline.real_jobs import query_sqlite, use_fields
 from tests.node.running import RunningNode, wait_until_ready
+from tests.waiting import HANG_TIMEOUT
 
 CODE = """\
 import pyarrow as pa
@@ -77,9 +78,9 @@ class Shop:
             "sink": {"plugin": "sql", "path": f"{self.name}/copy.db", "table": "t", **sink},
         }
         if self._is_submitted:
-            self._client.run(self.name, check=False, timeout=60)
+            self._client.run(self.name, check=False, timeout=HANG_TIMEOUT)
         else:
-            self._client.wait(self._client.submit(spec | more)[0].id, check=False, timeout=60)
+            self._client.wait(self._client.submit(spec | more)[0].id, check=False, timeout=HANG_TIMEOUT)
         self._is_submitted = True
         run = self._client.get_task(self.name).run
         assert run is not None

@@ -15,6 +15,7 @@ from node.execution.host.plugins import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, MemoryStore, QueueSource
+from tests.waiting import HANG_TIMEOUT
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 COMMIT_EVERY_BATCH = Cadence(commit_bytes=1)
@@ -383,7 +384,7 @@ async def test_a_sink_that_lies_about_its_position_ends_the_shard(bench: JobHarn
 
     stored.before = lie
     original = stored.positions
-    report = await asyncio.wait_for(bench.run(job({"total": 3}, sink)), 5)
+    report = await asyncio.wait_for(bench.run(job({"total": 3}, sink)), HANG_TIMEOUT)
     assert (report.state, report.retryable) == ("failed", True)
     assert original is stored.positions
 

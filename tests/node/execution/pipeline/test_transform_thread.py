@@ -9,6 +9,7 @@ import pytest
 
 from plugins.transforms.expressions import evaluation
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
+from tests.waiting import HANG_TIMEOUT
 
 
 def create_task(folder: Path) -> RealTask:
@@ -33,7 +34,7 @@ class HeldQueries:
                 assert threading.current_thread() is not threading.main_thread()
                 self.threads.append(threading.current_thread())
                 loop.call_soon_threadsafe(self.begun.set)
-                self.release.wait(60)
+                self.release.wait(HANG_TIMEOUT)
             return select_items(cursor, items, table)
 
         monkeypatch.setattr(evaluation, "_select_items", select_late)
@@ -42,7 +43,7 @@ class HeldQueries:
 async def test_the_loop_runs_while_an_expression_computes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     queries = HeldQueries(monkeypatch)
     run = asyncio.create_task(create_task(tmp_path).run_solo())
-    await asyncio.wait_for(queries.begun.wait(), 60)
+    await asyncio.wait_for(queries.begun.wait(), HANG_TIMEOUT)
     queries.release.set()
     report = await run
     assert (report.state, report.letters) == ("done", ())
@@ -52,7 +53,7 @@ async def test_the_loop_runs_while_an_expression_computes(tmp_path: Path, monkey
 async def test_a_cancelled_job_does_not_wait_for_an_expression(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     queries = HeldQueries(monkeypatch)
     run = asyncio.create_task(create_task(tmp_path).run_solo())
-    await asyncio.wait_for(queries.begun.wait(), 60)
+    await asyncio.wait_for(queries.begun.wait(), HANG_TIMEOUT)
     run.cancel()
     await asyncio.wait([run])
     assert queries.threads[0].is_alive()

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -26,6 +25,7 @@ from node.execution.workers.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import MemoryStore, registry
+from tests.waiting import HANG_TIMEOUT, NEVER, block_until
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 SLOW = {"plugin": "heavy", "total": 10_000, "size": 10, "pause": 0.01}
@@ -58,7 +58,7 @@ class Desk:
         self.news.set()
 
     async def until(self, met: Callable[[], Any]) -> Any:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not (result := met()):
                 self.news.clear()
                 await self.news.wait()
@@ -188,7 +188,7 @@ async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(desk: Desk) -> 
     assert (await desk.wait_for_end(JobKey("task", "run", "publish"))).state == "done"
     assert (desk.folder / "out.published").read_text() == "4999"
     assert [letter.record for report in desk.reports for letter in report.letters] == ["bad 1 ***"]
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while desk.runner.get_plugin_counts() != {"file": {"records": 4999}}:
             await asyncio.sleep(0.05)
     assert os.getpid() not in desk.runner.list_worker_pids()
@@ -302,9 +302,9 @@ async def test_a_web_request_is_interrupted_without_a_blocked_loop(desk: Desk, s
     async with TestServer(app, host="127.0.0.1") as server:
         for drain in (True, False):
             requested.clear()
-            job_ = job({"plugin": "http", "url": f"http://127.0.0.1:{server.port}/"}, sink)
+            job_ = job({"plugin": "http", "url": f"http://127.0.0.1:{server.port}/", "timeout": NEVER}, sink)
             desk.runner.submit_job(job_)
-            await asyncio.wait_for(requested.wait(), 10)
+            await asyncio.wait_for(requested.wait(), HANG_TIMEOUT)
             desk.runner.stop_job(job_.key, drain=drain)
             assert (await desk.wait_for_end(job_.key)).state == "stopped"
             desk.runner.submit_job(rename_job(job({"total": 3}, sink), f"after-{drain}"))
@@ -363,7 +363,7 @@ def test_workers_die_with_their_node(tmp_path: Path) -> None:
         async def main():
             desk = Desk(Path({str(tmp_path)!r}))
             await desk.runner.start()
-            desk.runner.submit_job(job(SLOW, FILE))
+            desk.runner.submit_job(job(dict(SLOW, total=10**7), FILE))
             await desk.until(lambda: any(report.position for report in desk.reports))
             print(desk.runner.list_worker_pids()[0], flush=True)
             await asyncio.Event().wait()
@@ -376,10 +376,7 @@ def test_workers_die_with_their_node(tmp_path: Path) -> None:
         worker = int(node.stdout.readline())
         node.kill()
         node.wait()
-    deadline = time.monotonic() + 10
-    while Path(f"/proc/{worker}").exists() and _read_process_state(worker) != "Z":
-        assert time.monotonic() < deadline, "the worker outlived its node"
-        time.sleep(0.02)
+    block_until(lambda: not Path(f"/proc/{worker}").exists() or _read_process_state(worker) == "Z")
 
 
 def _read_process_state(pid: int) -> str:

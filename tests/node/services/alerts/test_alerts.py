@@ -31,6 +31,7 @@ from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
 from tests.reference import ROOT
 from tests.scenarios.mesh import wait_until
+from tests.waiting import HANG_TIMEOUT
 
 WARNINGS: list[str] = []
 TROUBLES: dict[str, dict[str, bool]] = {}
@@ -217,7 +218,7 @@ async def test_mail_arrives_but_no_password_travels_without_tls(
         login = {**mail, "user": "me", "password": {"secret": "KEY"}, "tenant": "nobody"}
         await configure_alerts(client, {"receivers.mail": mail, "receivers.login": login})
         assert await run_cli("alert send 'Zürich\nBcc: c@x.test' --tenant post") == 0
-        got = email.message_from_bytes(await asyncio.wait_for(mails.get(), 60), policy=email.policy.default)
+        got = email.message_from_bytes(await asyncio.wait_for(mails.get(), HANG_TIMEOUT), policy=email.policy.default)
         assert (got["Subject"], got["Bcc"]) == ("[firing] post: Zürich Bcc: c@x.test", None)
         assert await run_cli("alert test login") == 1
 

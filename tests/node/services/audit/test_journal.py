@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 import time
 from pathlib import Path
 
@@ -11,14 +12,17 @@ from node.services.audit import chain as chains
 from node.services.audit.chain import AuditChain
 from node.services.audit.journal import AuditJournal, ReadAuditEntries
 from tests.node.services.audit.test_chain import DAY, make_entry
+from tests.waiting import wait_until
 
 
 async def test_a_cancelled_write_does_not_overlap_the_next_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = chains._append_durably
+    has_begun = threading.Event()
 
     def slowly(path: Path, data: bytes) -> None:
+        has_begun.set()
         time.sleep(0.1)
         write(path, data)
 
@@ -26,7 +30,7 @@ async def test_a_cancelled_write_does_not_overlap_the_next_write(
     journal = AuditJournal(AuditChain(tmp_path, DAY))
     journal._entries.append(make_entry(1))
     first = asyncio.create_task(journal.flush())
-    await asyncio.sleep(0.05)
+    await wait_until(has_begun.is_set)
     first.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await first

@@ -49,7 +49,7 @@ async def wait_for_headline(client: AsyncClient, headline: str) -> None:
         verdict = (await client.get_cluster()).verdict
         return verdict is not None and verdict.headline == headline
 
-    await wait_until(has_headline, headline, within=60)
+    await wait_until(has_headline, headline)
 
 
 async def test_the_verdict_follows_what_was_checked_and_is_the_same_everywhere(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from node.runtime.events import MAX_BUFFERED_EVENTS, EventStream, StreamEvent
 from node.services import events as module
 from node.services.events import MeshEvents, PollEvents
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import HANG_TIMEOUT
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
@@ -78,13 +79,13 @@ async def start_listening(
 
 
 async def take_events(stream: AsyncIterator[StreamEvent | None], count: int) -> list[StreamEvent]:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_TIMEOUT):
         events = [await anext(stream) for _ in range(count)]
     return [event for event in events if event is not None]
 
 
 async def step_until(condition: Callable[[], bool], step: Callable[[], Awaitable[Any]]) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while not condition():
             await step()
 

@@ -23,8 +23,8 @@ from node.services.resources.permits import Concurrency, PermitQueue
 from node.services.resources.rates import LOCK_TTL
 from plugins.http.session import CONNECTIONS_PER_HOST
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.node.transport.kit import wait_until
 from tests.scenarios import mesh
+from tests.waiting import NEVER, wait_until
 
 
 def simulate_mean_limit(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
@@ -149,7 +149,7 @@ async def test_tasks_wait_until_the_limit_is_raised(
 
     async def submit(path: str, **limits: Any) -> str:
         url = str(target.make_url(path))
-        source = {"plugin": plugin, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
+        source = {"plugin": plugin, "timeout": NEVER, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
         return (await client.submit_task({"source": source, "sink": {"plugin": "discard"}, "limits": limits})).id
 
     await wait_until_ready(node.app)
@@ -188,9 +188,9 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
         task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "ill"}}
         for _ in range(8):
             await client.submit_task({**task, "retry": {"delay": 0.05}})
-        await mesh.wait_until(lambda: limit_is(3), "the limit has grown", 60)
+        await mesh.wait_until(lambda: limit_is(3), "the limit has grown")
         status = 503
-        await mesh.wait_until(lambda: limit_is(1), "the limit has fallen", 60)
+        await mesh.wait_until(lambda: limit_is(1), "the limit has fallen")
 
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:

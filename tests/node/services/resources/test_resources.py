@@ -59,7 +59,7 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
     for _ in ("take", "renew"):
         assert await asyncio.to_thread(run_command, ["resources", "allocate", "db", "dump"]) == OK
     inside = asyncio.create_task(asyncio.to_thread(node.run, plugin()))
-    await wait_until(waits, "the plugin waits", 30)
+    await wait_until(waits, "the plugin waits")
     assert await asyncio.to_thread(run_command, ["resources", "-o", "csv"]) == OK
     assert "concurrency.db,,1,1,1,dump" in capsys.readouterr().out
     assert await asyncio.to_thread(run_command, ["resources", "release", "db", "dump"]) == OK

@@ -19,6 +19,7 @@ from collect_node.schema.sites import (
     SyncRequest,
 )
 from node.security import site_tokens
+from tests.waiting import HANG_TIMEOUT
 
 
 class SiteCaller:
@@ -60,7 +61,7 @@ class SiteCaller:
         return status, body
 
     async def sync_until(self, is_done: Callable[[dict[str, Assignment]], object]) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while (await self.sync())[0] != 200 or not is_done(self.assignments):
                 await asyncio.sleep(0.06)
 
@@ -73,7 +74,7 @@ class SiteCaller:
 
 async def join_site(client: AsyncClient, name: str, **labels: str) -> SiteCaller:
     site = SiteCaller((await client.add_site(name, labels=labels)).token)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while True:  # the node that it dials may hear of the site a moment later
             try:
                 if (await site.enroll())[0] == 200:

@@ -32,8 +32,8 @@ from plugins.net import NetworkRules
 from sharding.ids import parse_task_id
 from sharding.slots import get_region
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member
-from tests.node.transport.kit import wait_until
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 TARGET = ("api.example.com", 443)
 LOOPBACK = NetworkRules(allow=["127.0.0.0/8"])
@@ -194,7 +194,7 @@ async def test_all_regions_are_asked_for_a_name_at_once() -> None:
         await all_asked.wait()
         raise build_refusal(404, "not-found", "it is not there")
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         assert await mesh.with_replies(look).find_named_task("weather", "default") is None
 
 
@@ -206,7 +206,7 @@ async def test_a_name_in_this_region_is_found_without_the_others() -> None:
             await asyncio.Event().wait()
         return SimpleNamespace(superseded_by=None)
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         task_id = await mesh.with_replies(look).find_named_task("weather", "default")
     assert task_id is not None
     assert task_id.region == "local"

@@ -22,6 +22,7 @@ from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, 
 from tests.node.host import open_host
 from tests.node.services.tasks.test_replicas import serve_tasks
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import HANG_TIMEOUT
 
 FIRST_SPEC, SECOND_SPEC = make_spec(), make_spec(priority=7)
 
@@ -170,6 +171,6 @@ async def test_a_repeated_request_counts_only_disks_that_have_the_task(tmp_path:
         both.desks[0].sync_disk()
         assert (await both.submit(0, FIRST_SPEC, name)).level == 1
         deliver_messages(*both.desks)
-        async with asyncio.timeout(60):  # a replica that is slow to answer does not count
+        async with asyncio.timeout(HANG_TIMEOUT):  # a replica that is slow to answer does not count
             while (await both.submit(0, FIRST_SPEC, name)).level < 2:
                 pass

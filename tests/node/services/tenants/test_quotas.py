@@ -16,8 +16,8 @@ from node.runtime.quotas import DAY, Quotas
 from node.services.tenants.usage import DailyCounts, divide_quota
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, change_tenant, create_tenant
-from tests.node.transport.kit import wait_until
 from tests.scenarios import mesh
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 
 async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: RunningNode, owner: AsyncClient) -> None:
@@ -42,7 +42,7 @@ async def test_a_used_up_quota_holds_all_work(
     async with AsyncClient([node.url], await create_tenant(owner, name, **{quota: 5})) as client:
         waiting = await client.submit_task(YEARLY_TASK)
         await client.submit_task({**SMALL_TASK, "sink": {"plugin": "jsonl", "path": "out"}})
-        await wait_until(lambda: node.app.core.scheduler.backlog.limits.get(name) == 0, "the quota is used up", 60)
+        await wait_until(lambda: node.app.core.scheduler.backlog.limits.get(name) == 0, "the quota is used up")
         with pytest.raises(ProblemError, match=f"has used about .* its quota {quota} is 5: it must wait until"):
             await client.submit_task(SMALL_TASK)
         await client.control_task(waiting.id, "run")
@@ -50,7 +50,7 @@ async def test_a_used_up_quota_holds_all_work(
         assert not (await client.list_tasks(last_run="succeeded", state=["scheduled"])).items
         assert quota in (await client.explain_task(waiting.id)).reasons[0]
         await change_tenant(owner, name, **{quota: None})
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT):
             while not (await client.list_tasks(last_run="succeeded", state=["scheduled"])).items:
                 await asyncio.sleep(0.05)
 
@@ -78,12 +78,12 @@ async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
         await wait_until_ready(first_node.app, other.app)
         async with AsyncClient([first_node.url]) as first, AsyncClient([other.url]) as second:
             await create_tenant(first, "t", running=3, tasks=20)
-            await wait_until(lambda: "t" in other.app.core.scheduler.backlog.limits, "both know the tenant", 60)
+            await wait_until(lambda: "t" in other.app.core.scheduler.backlog.limits, "both know the tenant")
             for _ in range(20):
                 await first.submit_task(endless)
             for most in (3, 5):
                 await change_tenant(first, "t", running=most)
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(HANG_TIMEOUT):
                     while [other.app.quotas.used["t"][quota] for quota in ("running", "tasks")] != [most, 20]:
                         await asyncio.sleep(0.05)
             with pytest.raises(ProblemError, match="has 20 tasks"):

@@ -19,8 +19,8 @@ from plugins.registry import Registry
 from tests.node.core.harness import make_member
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.runtime.alone import LoneNode
-from tests.node.transport.kit import wait_until
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import wait_until
 
 A, B = NodeId("a"), NodeId("b")
 

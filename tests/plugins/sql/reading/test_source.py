@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import time
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from plugins.sql.reading import scan, shards
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
 from tests.plugins.sample_data import collect_run, make_request
+from tests.waiting import NEVER, block_until
 
 __all__ = ["base", "mysql", "postgres"]
 
@@ -341,30 +341,26 @@ async def test_a_query_stays_in_a_read_only_transaction_after_a_page_was_cut(
 
 async def test_a_cancelled_query_ends_on_the_server(base: ScratchDatabase) -> None:
     if base.server.startswith("mysql"):
-        sleep = "SELECT sleep(60) AS id"
-        busy = "SELECT 1 FROM information_schema.processlist WHERE info LIKE '%sleep(60)%' AND info NOT LIKE '%list%'"
-    else:
-        sleep = "SELECT 1 AS id FROM pg_sleep(60)"
+        sleep = f"SELECT sleep({NEVER}) AS id"
         busy = (
-            "SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE '%pg_sleep(60)%' "
+            f"SELECT 1 FROM information_schema.processlist WHERE info LIKE '%sleep({NEVER})%' "
+            "AND info NOT LIKE '%list%'"
+        )
+    else:
+        sleep = f"SELECT 1 AS id FROM pg_sleep({NEVER})"
+        busy = (
+            f"SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE '%pg_sleep({NEVER})%' "
             "AND pid <> pg_backend_pid()"
         )
     source = SqlSource()
     await source.initialize(make_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
     task = asyncio.create_task(source.plan(make_request()))
-    await wait_until(lambda: bool(base.fetch_rows(busy)))
+    await asyncio.to_thread(block_until, lambda: bool(base.fetch_rows(busy)))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     await source.shutdown()
-    await wait_until(lambda: not base.fetch_rows(busy))
-
-
-async def wait_until(condition: Any) -> None:
-    end = time.monotonic() + 10
-    while not await asyncio.to_thread(condition):
-        assert time.monotonic() < end
-        await asyncio.sleep(0.05)
+    await asyncio.to_thread(block_until, lambda: not base.fetch_rows(busy))
 
 
 async def test_large_values_end_a_page(base: ScratchDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
