@@ -10,6 +10,7 @@ discards its uncommitted records and raises `PositionMoved`, and the node contin
 """
 
 import contextlib
+import functools
 import hashlib
 import inspect
 from abc import ABC, abstractmethod
@@ -646,9 +647,7 @@ def find_fault(plugin: object, base: type) -> str | None:
         return "its Options must be a subclass of collect_node.plugin.PluginOptions"
     if not plugin.Options.__struct_config__.forbid_unknown_fields:
         return "its Options lack forbid_unknown_fields=True, so misspelt options would go unnoticed"
-    try:
-        inspect.signature(plugin).bind()
-    except TypeError:
+    if _needs_arguments(plugin):
         return "its __init__ must take no arguments; use self.options in the other methods instead"
     capabilities = _CAPABILITIES.get(base, ())
     contracts = [RecordSource if issubclass(plugin, RecordSource) else base]
@@ -656,10 +655,22 @@ def find_fault(plugin: object, base: type) -> str | None:
     return find_undeclared_capability(plugin, capabilities) or _find_wrong_method(plugin, contracts)
 
 
+def _needs_arguments(plugin: type[Any]) -> bool:
+    constructors: tuple[object, ...] = (plugin.__init__, plugin.__new__, type(plugin).__call__)
+    if constructors == (object.__init__, object.__new__, type.__call__):
+        return False  # `inspect` is slow to parse the signature of a built-in
+    try:
+        inspect.signature(plugin).bind()
+    except TypeError:
+        return True
+    return False
+
+
 def find_undeclared_capability(plugin: type, capabilities: Iterable[type[Capability]]) -> str | None:
     """Explain which of these capabilities the plugin implements without inheriting it. None: there is none."""
+    members = set(dir(plugin))
     for capability in capabilities:
-        names = [name for name in list_methods(capability) if name in dir(plugin)]
+        names = [name for name in list_methods(capability) if name in members]
         if names and not issubclass(plugin, capability):
             return (
                 f"it defines {', '.join(names)}, which the node calls only in a subclass of {capability.__name__}; "
@@ -670,10 +681,15 @@ def find_undeclared_capability(plugin: type, capabilities: Iterable[type[Capabil
     return None
 
 
+@functools.cache
+def _list_declarations(contract: type) -> Sequence[tuple[str, Any]]:
+    return inspect.getmembers(contract, inspect.isroutine)
+
+
 def _find_wrong_method(plugin: type, contracts: Iterable[type]) -> str | None:
     """Find a method that is a plain function where its base class has a coroutine, or the other way round."""
     methods = dict(inspect.getmembers(plugin, inspect.isroutine))
-    declarations = [member for contract in contracts for member in inspect.getmembers(contract, inspect.isroutine)]
+    declarations = [member for contract in contracts for member in _list_declarations(contract)]
     for name, declared in declarations:
         method = methods.get(name, declared)
         is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
