@@ -96,7 +96,7 @@ class Type(msgspec.Struct, frozen=True, cache_hash=True):
         return self.kind if self.unit == "us" else f"{self.kind}({self.unit})"
 
 
-class Field(msgspec.Struct, frozen=True, cache_hash=True):
+class Field(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """One column of a stream.
 
     Attributes:

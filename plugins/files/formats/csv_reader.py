@@ -106,8 +106,9 @@ class CsvReader(BlockReader):
             for name, layout in self._layouts.items()
         ]
         declared = declare_fields(options.types)
+        null_texts = options.null_texts
         fields = (
-            declared.get(name) or Field(name, hints.get(name, types.TEXT), inferred=True, null_texts=options.null_texts)
+            declared.get(name) or Field(name, hints.get(name, types.TEXT), inferred=True, null_texts=null_texts)
             for name in self.columns
         )
         self.schema = Schema(tuple(fields))
@@ -469,6 +470,8 @@ class CsvReader(BlockReader):
 def number_repeated_names(names: Sequence[str]) -> list[str]:
     """Make the names of a header unique, as DuckDB does: x, x, x become x, x_1, x_2."""
     taken = set(names)
+    if len(taken) == len(names):
+        return list(names)
     counts = collections.Counter[str]()
     columns = dict[str, None]()
     for name in names:
