@@ -86,7 +86,11 @@ class Placement:
         """Return the replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
         if (replicas := self._cache.get(slot)) is None:
             columns = self._by_region.get(get_region(slot), self._columns)
-            replicas = self._cache[slot] = self._spread_over_zones(_rank_nodes_for_slot(columns, slot))
+            if len(columns) == 1:  # nothing to rank
+                replicas = (columns[0][0],)
+            else:
+                replicas = self._spread_over_zones(_rank_nodes_for_slot(columns, slot))
+            self._cache[slot] = replicas
         return replicas
 
     def get_remote_copy(self, slot: int) -> NodeId | None:
