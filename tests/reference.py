@@ -231,8 +231,9 @@ def _format_cell(text: str) -> str:
 # ---- plugins
 
 
+@functools.cache
 def load_project_plugins(*projects: Path) -> Registry:
-    """The plugins that the pyproject.toml of each folder names."""
+    """The plugins that the pyproject.toml of each folder names. All callers share the result: add nothing to it."""
     registry = Registry()
     for project in projects:
         groups = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"]
