@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 from collections import Counter
 from collections.abc import Sequence
@@ -23,9 +24,17 @@ def make_batch(records: Any, schema: Schema | None = None) -> Batch:
     return Batch("", records, None, None, schema=schema or Schema())
 
 
+@functools.cache
+def _open_duckdb() -> duckdb.DuckDBPyConnection:
+    """Opening a database costs more than most queries. It must not cache files, because tests rewrite them."""
+    database = duckdb.connect(config={"threads": 1})
+    return database.execute("SET enable_external_file_cache = false")
+
+
 def query_duckdb(query: str) -> list[Any]:
-    with duckdb.connect(config={"threads": 1}) as database:
-        return database.execute(query).fetchall()
+    """Run a query on files. All tests share the database, so create only temporary objects."""
+    with _open_duckdb().cursor() as cursor:
+        return cursor.execute(query).fetchall()
 
 
 async def read_batches(file: Path, *, base: Path | None = None, columns: bool = True, **request: Any) -> list[Batch]:

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import duckdb
 import msgspec
 import pyarrow as pa
 import pyarrow.csv
@@ -24,6 +23,7 @@ from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource
+from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.files.test_tidy_folders import Task
 from tests.plugins.sample_data import make_request
 
@@ -165,9 +165,8 @@ async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> 
 
 def export_rows(path: Path, ids: str) -> list[str]:
     """Have DuckDB write a row for each number in `range(ids)`. Returns the ids that it reads back."""
-    with duckdb.connect() as db:
-        db.execute(f"COPY (SELECT range AS id, 'Ulm' AS town FROM range({ids})) TO '{path}'")
-        return [str(number) for (number,) in db.execute(f"SELECT id FROM '{path}'").fetchall()]
+    query_duckdb(f"COPY (SELECT range AS id, 'Ulm' AS town FROM range({ids})) TO '{path}'")
+    return [str(number) for (number,) in query_duckdb(f"SELECT id FROM '{path}'")]
 
 
 @pytest.mark.parametrize(
@@ -295,7 +294,7 @@ async def test_a_value_that_is_edited_without_a_change_of_length_is_collected(
         write_version(file, ids, version)
         collected = await task.run(all_sinks_upsert=True)
         sink.update(collected)
-        assert sink >= {str(value) for (value,) in duckdb.execute(f"SELECT id FROM '{file}'").fetchall()}
+        assert sink >= {str(value) for (value,) in query_duckdb(f"SELECT id FROM '{file}'")}
         if not (edits or (appends and kind is ParquetSource)):
             assert collected == [*map(str, appended)]
     assert not task.warnings
