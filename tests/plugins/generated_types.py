@@ -1,6 +1,7 @@
 """Hypothesis strategies for types and for their values in Python form."""
 
 import datetime as dt
+import functools
 import json
 from decimal import Decimal
 from typing import Any
@@ -11,9 +12,14 @@ from collect_node.plugin import Field, JsonText, Type
 from collect_node.plugin.types import INTEGER_RANGES, build_list_type, build_map_type
 
 _PLAIN = (*INTEGER_RANGES, "boolean", "float32", "float64", "text", "binary", "date", "uuid", "json")
-_DECIMALS = st.integers(1, 76).flatmap(
-    lambda digits: st.builds(Type, st.just("decimal"), st.just(digits), st.integers(0, digits))
-)
+
+
+@functools.cache
+def _generate_decimal_types(digits: int) -> st.SearchStrategy[Type]:
+    return st.builds(Type, st.just("decimal"), st.just(digits), st.integers(0, digits))
+
+
+_DECIMALS = st.integers(1, 76).flatmap(_generate_decimal_types)
 _TIMED = st.builds(
     Type, st.sampled_from(["time", "datetime", "timestamp", "duration"]), unit=st.sampled_from(["ms", "us", "ns"])
 )
@@ -34,8 +40,9 @@ def _nest_types(inner: st.SearchStrategy[Type]) -> st.SearchStrategy[Type]:
 TYPES = st.recursive(FLAT_TYPES, _nest_types, max_leaves=4)
 
 
+@functools.lru_cache(maxsize=1024)
 def generate_values(kind: Type) -> st.SearchStrategy[Any]:
-    """Generate values of a type, and nulls."""
+    """Generate values of a type, and nulls. Cached, because Hypothesis validates each new strategy."""
     return st.none() | _generate_present_values(kind)
 
 
