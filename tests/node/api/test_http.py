@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import ClientSession, ClientTimeout, web
-from openapi_spec_validator import validate
 from yarl import URL
 
 from collect_node import AsyncClient, ProblemError
@@ -338,6 +337,8 @@ async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypat
 
 
 async def test_the_openapi_document_is_valid_and_complete(node: RunningNode, client: AsyncClient) -> None:
+    from openapi_spec_validator import validate  # slow to import, and every test process collects this module
+
     document = await client.get_openapi()
     validate(document)
     assert document["info"]["version"] == node.app.version
