@@ -75,13 +75,33 @@ def list_sources(folder: Path) -> list[Path]:
 
 
 @functools.cache
+def parse_source(path: Path) -> ast.Module:
+    return ast.parse(path.read_bytes())
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _release_trees() -> Iterator[None]:
+    """The syntax trees would slow down every later garbage collection."""
+    yield
+    parse_source.cache_clear()
+
+
+@functools.cache
 def list_imports(path: Path) -> list[tuple[str, str]]:
     """(module, name) of every import, wherever it stands; name is empty for `import module`."""
     return list(_parse_imports(path))
 
 
+def _walk_statements(parent: ast.AST) -> Iterator[ast.AST]:
+    """Yield all nested statements. Unlike `ast.walk`, skip the expressions, which are most of a tree."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for statement in getattr(parent, block, ()):
+            yield statement
+            yield from _walk_statements(statement)
+
+
 def _parse_imports(path: Path) -> Iterator[tuple[str, str]]:
-    for statement in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for statement in _walk_statements(parse_source(path)):
         if isinstance(statement, ast.Import):
             yield from ((alias.name, "") for alias in statement.names)
         elif isinstance(statement, ast.ImportFrom):
@@ -93,7 +113,7 @@ def _parse_imports(path: Path) -> Iterator[tuple[str, str]]:
 def product() -> SyntaxNodes:
     """Every node of the product's syntax trees, with its file."""
     paths = [path for package in PACKAGES for path in list_sources(ROOT / package)]
-    return [(path, node) for path in paths for node in ast.walk(ast.parse(path.read_bytes()))]
+    return [(path, node) for path in paths for node in ast.walk(parse_source(path))]
 
 
 def list_pure_sources() -> list[Path]:
@@ -144,15 +164,15 @@ def test_a_core_is_pure(path: Path) -> None:
         if is_below(module, ("collect_node.platform", "node.clock", "node.files", "state.storage"))
     }
     assert not reached, f"imports {sorted(reached)}"
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    used = {name.attr for name in ast.walk(tree) if isinstance(name, ast.Attribute)
+    nodes = list(ast.walk(parse_source(path)))
+    used = {name.attr for name in nodes if isinstance(name, ast.Attribute)
             and isinstance(name.value, ast.Name) and name.value.id == "random"}  # fmt: skip
     used |= {name for module, name in list_imports(path) if module == "random" and name}
     assert used <= {"Random"}, f"uses the chance of the process: random.{sorted(used)}"
-    unseeded = [call.lineno for call in ast.walk(tree) if isinstance(call, ast.Call)
+    unseeded = [call.lineno for call in nodes if isinstance(call, ast.Call)
             and ast.unparse(call.func) in {"random.Random", "Random"} and not call.args]  # fmt: skip
     assert not unseeded, f"a Random without a seed in line {unseeded}"
-    clocks = [n.lineno for n in ast.walk(tree) if isinstance(n, ast.Attribute) and n.attr in {"now", "utcnow", "today"}
+    clocks = [n.lineno for n in nodes if isinstance(n, ast.Attribute) and n.attr in {"now", "utcnow", "today"}
               and ast.unparse(n.value) in {"datetime", "datetime.datetime", "date", "datetime.date"}]  # fmt: skip
     assert not clocks, f"reads the clock in line {clocks}"
 
@@ -299,16 +319,18 @@ def test_every_folder_is_a_package(folder: str) -> None:
 
 
 def test_no_star_imports() -> None:
+    """`list_imports` also refuses relative imports. Only a file that may have either kind is parsed."""
     for folder in (*PACKAGES, "tests", "examples"):
         for path in list_sources(ROOT / folder):
-            assert all(name != "*" for _, name in list_imports(path)), format_path(path)
+            if re.search(r"\bimport[\s\\]*\*|\bfrom[\s\\]*\.", path.read_text(encoding="utf-8")):
+                assert all(name != "*" for _, name in list_imports(path)), format_path(path)
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_field_hides_the_type_of_another(package: str) -> None:
     """Python 3.14 reads annotations after the class is made. Beside a field `bytes`, the type `bytes` is that field."""
     for path in list_sources(ROOT / package):
-        for class_def in (each for each in ast.parse(path.read_bytes()).body if isinstance(each, ast.ClassDef)):
+        for class_def in (each for each in parse_source(path).body if isinstance(each, ast.ClassDef)):
             fields = [each for each in class_def.body if isinstance(each, ast.AnnAssign)]
             names = {ast.unparse(each.target) for each in fields}
             names |= {each.name for each in class_def.body if isinstance(each, ast.FunctionDef)}

@@ -44,21 +44,33 @@ def _list_entry_points(route: Route) -> Iterator[Callee]:
         yield read_typed_body, None
 
 
-def find_error_statuses(handler: Route | Callable[..., Any], operations: Mapping[str, CallHandler]) -> set[int]:
-    """Return the statuses of all refusals that the handler can reach. `operations`: calls between nodes, by name."""
-    reachable: set[int] = set()
-    seen: set[Callee] = set()
-    open_: list[Callee] = list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
-    while open_:
-        known = open_.pop()
-        if known not in seen:
-            seen.add(known)
-            for item in _FunctionWalker(*known, operations).run():
-                if isinstance(item, int):
-                    reachable.add(item)
-                else:
-                    open_.append(item)
-    return reachable
+class CallGraph:
+    """Walks each function once, however many handlers reach it. `operations`: calls between nodes, by name."""
+
+    def __init__(self, operations: Mapping[str, CallHandler]) -> None:
+        self._operations = operations
+        self._walked: dict[Callee, set[int | Callee]] = {}
+
+    def find_error_statuses(self, handler: Route | Callable[..., Any]) -> set[int]:
+        """Return the statuses of all refusals that the handler can reach."""
+        reachable: set[int] = set()
+        seen: set[Callee] = set()
+        open_: list[Callee] = list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
+        while open_:
+            known = open_.pop()
+            if known not in seen:
+                seen.add(known)
+                for item in self._walk(known):
+                    if isinstance(item, int):
+                        reachable.add(item)
+                    else:
+                        open_.append(item)
+        return reachable
+
+    def _walk(self, callee: Callee) -> set[int | Callee]:
+        if callee not in self._walked:
+            self._walked[callee] = set(_FunctionWalker(*callee, self._operations).run())
+        return self._walked[callee]
 
 
 @functools.cache

@@ -1,6 +1,5 @@
 """The description names every status that an operation answers, and no other."""
 
-import functools
 import io
 import re
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from node.api.openapi import BODY_PROBLEMS, COMMON_PROBLEMS, list_error_statuses
 from node.api.request import read_body
 from node.api.route import METHODS_WITH_BODY, Route
 from tests.node.api.conftest import ROUTES
-from tests.node.api.reach import find_error_statuses
+from tests.node.api.reach import CallGraph
 from tests.node.running import RunningNode
 
 IMPOSSIBLE_STATUSES = {
@@ -41,7 +40,7 @@ FOR_EACH_ROUTE = pytest.mark.parametrize("route", ROUTES, ids=lambda route: rout
 
 @pytest.fixture(scope="module")
 def reached(node: RunningNode) -> StatusFinder:
-    return functools.cache(functools.partial(find_error_statuses, operations=node.app.driver.rpc._handlers))
+    return CallGraph(node.app.driver.rpc._handlers).find_error_statuses
 
 
 @FOR_EACH_ROUTE

@@ -2,6 +2,7 @@
 
 import ast
 import re
+import unicodedata
 from pathlib import Path
 
 import pytest
@@ -24,10 +25,14 @@ FORBIDDEN_CALLS = {
     "recv_serialized",
 }  # fmt: skip
 ALLOWED_CALLS = {"re.compile", "jmespath.compile"}
+SUSPECT_WORD = re.compile(rf"\b({'|'.join(FORBIDDEN_MODULES | FORBIDDEN_CALLS)}|yaml)\b")
+"""A module without any of these words need not be parsed."""
 
 
 def find_unsafe_code(source: str) -> list[str]:
     """What in this module could turn bytes into code, with its line."""
+    if not SUSPECT_WORD.search(unicodedata.normalize("NFKC", source)):  # as Python normalises names
+        return []
     hits = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import | ast.ImportFrom):
