@@ -24,7 +24,7 @@ from tests.event_loops import patch_event_loops
 from tests.ports import NO_METADATA_SERVICE
 from tests.repetitions import IS_CAMPAIGN, is_campaign_case
 
-pytest_plugins = ["tests.servers"]
+pytest_plugins = ["tests.forking.plugin", "tests.servers"]
 
 # Every run draws the same examples, so that a commit passes or fails for good. `make fuzz` explores others.
 settings.register_profile("explore", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
@@ -70,6 +70,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         freeze_loaded_objects()
+        gc.set_threshold(10_000)  # the default of 700 would scan each batch of rows many times
         gc.enable()
 
 

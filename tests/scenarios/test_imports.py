@@ -19,7 +19,11 @@ from tests.scenarios.mesh import COMMAND, Mesh, Node
 
 __all__ = ["mysql", "postgres"]
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+pytestmark = [
+    pytest.mark.real_start,
+    pytest.mark.processes,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+]
 
 HEAVY_PACKAGES = {"asyncmy", "asyncpg", "pgpq", "pyarrow"}
 

@@ -49,6 +49,7 @@ async def wait_for_runs(site: SiteNode, task: str, count: int) -> None:
     await wait_until(has_runs, f"{task} has {count} runs")
 
 
+@pytest.mark.real_start
 async def test_site_joins_without_a_link_and_follows_the_main_mesh(tmp_path: Path) -> None:
     async with start_site_mesh(tmp_path) as mesh:
         client, site = mesh.client, await mesh.prepare_site("berlin")

@@ -26,7 +26,10 @@ UNUSED_PACKAGES = {
 }  # fmt: skip
 UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.services.sites")
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux")
+pytestmark = [
+    pytest.mark.real_start,
+    pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux"),
+]
 
 
 def test_a_tiny_copy_imports_few_modules_and_each_once(tmp_path: Path) -> None:
