@@ -12,7 +12,9 @@ SEED ?= 1
 NODES ?= 0
 SECONDS ?= 600
 CAP ?= 2000
-WORKERS ?= 5
+WORKERS ?= 4
+FORK ?= yes
+PARTS := combinations docs integration node plugins scenarios
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
 FUZZ_ROUNDS ?= 1
@@ -21,15 +23,17 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo demo-sites test test-all check fmt docs docs-serve servers sim chaos bench
+.PHONY: help demo demo-sites test test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
 
 help:
 	@echo "make demo      start three nodes here, collect real data, kill one node, and compare the result"
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
-	@echo "make test      run the quick tests: all that need no server, no root and no long scenario"
+	@echo "make test      run the quick tests, which need no server and no root"
+	@echo "make test-core  run the core of the slow tests, as CI does after the quick ones"
 	@echo "make test-all  run all tests; those that lack a server, root or ../shared are skipped with the reason"
+	@echo "               PART=plugins runs one of these parts: $(PARTS) rest"
 	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
@@ -85,13 +89,24 @@ demo-sites: $(VENV)/ready
 PYTEST := SSL_CERT_FILE="$(CURDIR)/tests/plugins/expired.pem" $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
 # A test that hangs fails after twenty minutes, with the stacks of its threads. The longest take ten on a slow host.
 WATCHDOG := -o faulthandler_timeout=1200 -o faulthandler_exit_on_timeout=true
+SUITE := $(PYTEST) $(WATCHDOG) $(if $(FORK),--fork)
+# A part is a folder of tests/. The part `rest` has all that is in none of PARTS.
+PART_PATHS := $(if $(filter rest,$(PART)),$(addprefix --ignore=tests/,$(filter-out $(PART),$(PARTS))),$(addprefix tests/,$(PART)))
 
-test: $(VENV)/ready
-	$(PYTEST) $(WATCHDOG) -m 'not slow' $(PYTEST_ARGS)
-	@echo "Tests that need a server or root, and the long scenarios, were left out. To run them too: make test-all"
+# Compiles the tests and their imports once, not in each test process. The run that follows reports any error.
+$(VENV)/compiled: $(VENV)/ready
+	-$(BIN)/python -m pytest --collect-only -qqq >/dev/null
+	@touch $@
 
-test-all: $(VENV)/ready
-	$(PYTEST) $(WATCHDOG) -rfEs $(PYTEST_ARGS)
+test: $(VENV)/compiled
+	$(SUITE) -m 'not slow' $(PART_PATHS) $(PYTEST_ARGS)
+	@echo "Tests that need a server or root, and the long ones, were left out. To run them too: make test-all"
+
+test-core: $(VENV)/compiled
+	$(SUITE) -rfEs -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
+
+test-all: $(VENV)/compiled
+	$(SUITE) -rfEs $(PART_PATHS) $(PYTEST_ARGS)
 
 check: $(VENV)/ready
 	$(BIN)/ruff check .

@@ -5,12 +5,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -56,9 +59,16 @@ jobs:
       - run: python -P tests/platforms/commands.py
 
   servers:
-    name: slow tests, with real servers
+    name: ${{ matrix.part }}, with real servers
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # A change gets the core of the slow tests. The nightly run, and one that is started by hand, has all parts.
+        part: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["core"]'
+          || '["combinations", "docs", "integration", "node", "plugins", "scenarios", "rest"]') }}
     container:
       image: debian:12
       options: --privileged --init # the scenarios create network namespaces and mount small disks
@@ -74,4 +84,7 @@ jobs:
       - run: .ci/packages
       - run: make servers servers-npm
       # Tests that read the large sample data beside the repository are skipped, and named with that reason.
-      - run: make test-all PYTEST_ARGS='-m slow'
+      - if: matrix.part == 'core'
+        run: make test-core
+      - if: matrix.part != 'core'
+        run: make test-all PART=${{ matrix.part }} FORK=
