@@ -586,6 +586,8 @@ def explain_blocked_task(core: Core, task: LiveTask) -> str | None:
     desired = task.desired
     if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
         return None
+    if core.scheduler.find_bulk_group(task.id) is not None:  # it is leased, although it has no live run
+        return None
     if not core.scheduler.can_run_in_region(task) or not (task.recurring or task.run or task.find_next_request()):
         return None
     if (

@@ -8,7 +8,7 @@ from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobReport
 from node.core.task_view import TaskReader
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
-from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
 
 RANGE = {"field": "day", "from": 0, "to": 30}
 
@@ -199,6 +199,13 @@ def test_a_record_set_aside_makes_the_run_partial(desk: CoreHarness) -> None:
     assert desk.run_state(task) == "partial"
     batch, place = desk.locate_task(task)
     assert len(batch.tasks[place].runs[FIRST_RUN].letters) == 1
+
+
+@pytest.mark.parametrize("plugin", ["solo", "many"])
+def test_a_leased_task_is_not_shown_as_blocked(desk: CoreHarness, plugin: str) -> None:
+    (task,) = desk.submit(make_spec(plugin))
+    desk.core.handle_message(desk.core.me, make_node_facts(desk.name, paused=True), desk.now, desk.wall)
+    assert "is paused" not in (desk.get_reader(task).describe_task().reason or "")
 
 
 # ---- commands
