@@ -83,13 +83,20 @@ SHARED_CODES = CONNECTION_CODES | {
 """The codes of errors that concern a connection or the whole task, whichever table was being read or written."""
 
 
-@contextlib.contextmanager
-def blame_table(table: str) -> Iterator[None]:
+_NO_BLAME = contextlib.nullcontext()
+
+
+def blame_table(table: str) -> contextlib.AbstractContextManager[None]:
     """Turn a `Permanent` of the block into a `TableError`, unless it has one of the `SHARED_CODES` or `table` is ""."""
+    return _convert_to_table_error(table) if table else _NO_BLAME
+
+
+@contextlib.contextmanager
+def _convert_to_table_error(table: str) -> Iterator[None]:
     try:
         yield
     except Permanent as error:
-        if not table or isinstance(error, TableError) or error.code in SHARED_CODES:
+        if isinstance(error, TableError) or error.code in SHARED_CODES:
             raise
         raise TableError(table, error.message, code=error.code, remedy=error.remedy) from error
 

@@ -464,6 +464,8 @@ def resume_maximum(cursor: Any) -> MaxValue:
     The number of values that it represents is unknown. It counts as MIN_TEXT_VALUES, so that a few remaining values of
     another domain do not outvote it.
     """
+    if cursor is None:
+        return MaxValue()
     if is_text(cursor):
         return MaxValue(cursor, unwrap_cursor(cursor), texts=MIN_TEXT_VALUES if is_text_cursor(cursor) else 0)
     return MaxValue() if to_sort_key(cursor) is None else MaxValue(cursor, others=MIN_TEXT_VALUES)

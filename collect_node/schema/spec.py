@@ -236,7 +236,7 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def __post_init__(self) -> None:
         for name in [self.dismiss] if isinstance(self.dismiss, str) else self.dismiss:
-            if not re.fullmatch(r"(rewind(-[0-9a-f]{6})?)?", name):
+            if name and not re.fullmatch(r"rewind(-[0-9a-f]{6})?", name):
                 raise ValueError(f'dismiss has {name[:64]!r}; give the id from the warning, or "rewind" for all')
 
 

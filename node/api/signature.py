@@ -169,7 +169,8 @@ def _build_parser(param: Param, shape: Any) -> Callable[[str], Any] | None:
         case msgspec.inspect.LiteralType():
             return lambda text: _check_choice(param, text, get_args(shape))
         case msgspec.inspect.StrType(pattern=str(pattern)):
-            return lambda text: _check_pattern(param, text, pattern)
+            compiled = re.compile(pattern)
+            return lambda text: _check_pattern(param, text, compiled)
         case msgspec.inspect.StrType():
             return None
         case _:
@@ -195,7 +196,7 @@ def _check_choice(param: Param, text: str, choices: Collection[str]) -> str:
     return text
 
 
-def _check_pattern(param: Param, text: str, pattern: str) -> str:
-    if not re.fullmatch(pattern, text):
+def _check_pattern(param: Param, text: str, pattern: re.Pattern[str]) -> str:
+    if not pattern.fullmatch(text):
         raise build_parameter_error(param.name, param.error, value=text[:64])
     return text

@@ -1,7 +1,7 @@
 """Finds credentials that a task holds as plain text. Everybody who may read the task can read them."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -86,9 +86,10 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     """Yield the location of each credential, and what to write instead."""
     if isinstance(value, dict):
+        is_credential_name = _choose_name_check(location)
         for key, inner in value.items():
             field_path = f"{location}.{key}"
-            if _holds_credential(location, key) and _is_literal_text(inner):
+            if is_credential_name and is_credential_name(key) and _is_literal_text(inner):
                 yield field_path, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _find_credentials(inner, field_path)
@@ -99,12 +100,12 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
         yield from _find_url_credentials(value, location)
 
 
-def _holds_credential(location: str, name: str) -> bool:
-    """Check a name in one of the tables in which the user chooses the names."""
+def _choose_name_check(location: str) -> Callable[[str], bool] | None:
+    """Return the check for the names in a table; None unless the user chooses these names."""
     if location.endswith((".headers", ".params")):
-        return is_http_credential(name)
+        return is_http_credential
     is_free = location.endswith((".auth.body", ".login.fields", "steps.env")) or ".config." in f"{location}."
-    return is_free and is_credential(name)
+    return is_credential if is_free else None
 
 
 def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:

@@ -31,6 +31,9 @@ class Grant(NamedTuple):
     aws_catalogs: Sequence[str] | None = None
 
 
+_DEFAULT_GRANT = Grant()
+
+
 class Grants:
     """The credentials of one process. `sections`: `[credentials]` of node.toml. `is_command`: see `NetworkRules`."""
 
@@ -45,7 +48,7 @@ class Grants:
             return self._require_grant(connection, connection.spec.credentials)
         if self._is_command and (connection is None or connection.info.granted):
             return Grant(aws_keys=self._caller_keys)
-        return Grant(aws_catalogs=None if connection is None else ())
+        return _DEFAULT_GRANT if connection is None else Grant(aws_catalogs=())
 
     @functools.cached_property
     def _caller_keys(self) -> Renewable[AwsKeys]:

@@ -837,7 +837,8 @@ class JobPlugins:
             if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(plugin_class, options))):
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
-        if user := _URL_USER.match(str(table.get("url"))):  # it is shown anyway; masking it would reveal the password
+        if "url" in table and (user := _URL_USER.match(str(table["url"]))):
+            # The user name is shown anyway; masking it would reveal the password.
             self.secret_values.discard(unquote(user[1]))
         return options, secrets
 

@@ -33,6 +33,8 @@ async def close_stream(stream: AsyncIterator[Batch]) -> None:
 
 def list_first_records(records: Sequence[Record], limit: int) -> Sequence[Record]:
     """Return the first records without converting the others."""
+    if type(records) is list:  # the checks for abstract classes are slow
+        return records[:limit]
     if isinstance(records, EncodedRows):
         records = records.take_first(limit).decode_records()
     return records.to_json_records(limit) if isinstance(records, Columns) else records[:limit]

@@ -212,11 +212,8 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
-        if self._plugins.job.key.kind == "solo":  # other runs have a plan
-            bind_solo_keys(self._plugins, is_resumed=self._sinks.has_position)
-        self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
-        for filtered in self._filtered_rows:
-            await filtered.open()
+        if self._transforms.needed:
+            await self._prepare_masks_and_filters()
         if self._plugins.captures_changes:  # other runs have a plan, which does that
             self._step = self._source_step
             await bind_shared_names(self._plugins)
@@ -229,6 +226,13 @@ class Pipeline:
                 self.done = True
                 return
             self._first_pass = False
+
+    async def _prepare_masks_and_filters(self) -> None:
+        if self._plugins.job.key.kind == "solo":  # other runs have a plan
+            bind_solo_keys(self._plugins, is_resumed=self._sinks.has_position)
+        self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
+        for filtered in self._filtered_rows:
+            await filtered.open()
 
     def _has_lost_commits(self, sink_records: int) -> bool:
         """Tell whether the last sink, which holds this many records, is behind what the shard has reported."""
@@ -363,10 +367,12 @@ class Pipeline:
         if self._sinks.last_sink_active or (self._first_pass and self._sinks.opened_at.max_cursor is None):
             self.progress.advance_cursor(batch)
         self._continues = batch.change is not None and batch.change.continues
-        with blame_table(batch.stream if batch.change else ""):
-            transformed, skipped = await self._apply_transforms(batch) if self._transforms.needed else (batch, 0)
         self._step = ""
+        transformed = batch
+        skipped = 0
         if self._transforms.needed:
+            with blame_table(batch.stream if batch.change else ""):
+                transformed, skipped = await self._apply_transforms(batch)
             await self._plugins.raise_held_alerts()
         if self._sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(transformed.records):
             transformed = replace(transformed, records=slice_records(transformed.records, allowed))
