@@ -10,6 +10,7 @@ import http.client
 import itertools
 import math
 import os
+import selectors
 import socket
 import tempfile
 import time
@@ -56,10 +57,13 @@ async def _start_mesh(count: int) -> AsyncIterator[list[NodeApp]]:
 @contextmanager
 def _stop_clocks() -> Iterator[None]:
     monotonic, boot = time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
+    select = selectors.DefaultSelector.select
     with apply_patches(
         (time, "monotonic", lambda: monotonic),
         (time, "clock_gettime", lambda _: boot),
         (loop, "TURN_SECONDS", math.inf),  # the runner holds the real clock
+        # A timer that stays almost due would wake the loop again and again, the more often the slower the machine is.
+        (selectors.DefaultSelector, "select", lambda selector, timeout=None: select(selector, timeout and TIMEOUT)),
     ):
         yield
 
