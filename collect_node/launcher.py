@@ -1,10 +1,12 @@
 """Starts the commands and the helper processes, so that they find this installation's own packages first.
 
-The internal packages have common names. Without the launcher, a user's `plugins/` or `state.py` on PYTHONPATH or in the
-current folder would be imported in their place. `sys.path` stays as it is, so all other modules are found as usual.
+The internal packages have common names, such as `plugins` and `state`. The wheel keeps them in the folder `_internal`,
+where they hide no module of a user. `sys.path` stays as it is, so all other modules are found as usual.
 
 A helper process is started with `python -P -m collect_node.launcher MODULE [ARGUMENTS]`.
 """
+
+# ruff: noqa: PTH112, PTH118, PTH120 -- pathlib is slow to import
 
 import importlib
 import os
@@ -12,18 +14,24 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder
 
 INTERNAL_PACKAGES = frozenset({"gossip", "node", "plugins", "sharding", "state", "tui"})
+_PACKAGE_FOLDER = os.path.dirname(__file__)
+_WHEEL_ROOT = os.path.join(_PACKAGE_FOLDER, "_internal")
+INTERNAL_ROOT = _WHEEL_ROOT if os.path.isdir(_WHEEL_ROOT) else os.path.dirname(_PACKAGE_FOLDER)
+"""The folder that holds the internal packages. In an editable install, it is the repository."""
 
 
 class _InternalFinder:
-    """Finds the internal packages in the folder that holds `collect_node`."""
-
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        root = os.path.dirname(os.path.dirname(__file__))  # noqa: PTH120 -- pathlib is slow to import
-        return PathFinder.find_spec(name, [root]) if name in INTERNAL_PACKAGES else None
+        return PathFinder.find_spec(name, [INTERNAL_ROOT]) if name in INTERNAL_PACKAGES else None
+
+
+def expose_internal_packages() -> None:
+    """Let this process import the internal packages. The tests of an SQL dialect need that for `plugins.sql`."""
+    sys.meta_path.insert(0, _InternalFinder())
 
 
 def _run_main(module: str) -> None:
-    sys.meta_path.insert(0, _InternalFinder())
+    expose_internal_packages()
     sys.exit(importlib.import_module(module).main())
 
 

@@ -11,8 +11,10 @@ import zipfile
 from pathlib import Path
 from urllib.request import urlopen
 
+from collect_node.launcher import INTERNAL_PACKAGES
+
 SOURCE = Path(__file__).resolve().parent.parent
-PACKAGES = {"collect_node", "gossip", "node", "plugins", "sharding", "state", "tui"}
+INTERNAL_FOLDER = "collect_node/_internal/"
 ROWS = 500
 START_SECONDS = 180
 """The first start compiles every module, and CI runs the quick tests beside it."""
@@ -36,6 +38,15 @@ for module in pkgutil.walk_packages(collect_node.__path__, "collect_node."):
         importlib.import_module(module.name)
 asyncio.run(main())
 print(collect_node.Client(sys.argv[1]).wait(next(collect_node.Client(sys.argv[1]).iter_tasks())).records)
+"""
+USE_INTERNAL_PACKAGES = """
+import importlib.util
+import collect_node.plugin.table_suite, collect_node.plugin.testing
+from collect_node import launcher
+
+assert not any(map(importlib.util.find_spec, launcher.INTERNAL_PACKAGES))
+launcher.expose_internal_packages()
+import plugins.sql.database
 """
 USE_COPY = """
 import collect_node
@@ -86,8 +97,9 @@ def build_and_check_wheel(folder: Path) -> Path:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
-    assert tops == PACKAGES, f"the wheel holds {sorted(tops)}, not {sorted(PACKAGES)}"
-    assert all(f"{package}/py.typed" in names for package in PACKAGES), "a py.typed is not in the wheel"
+    assert tops == {"collect_node"}, f"the wheel has the top-level names {sorted(tops)}"
+    packages = ["collect_node", *(INTERNAL_FOLDER + package for package in INTERNAL_PACKAGES)]
+    assert all(f"{package}/py.typed" in names for package in packages), "a py.typed is not in the wheel"
     run_command(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder / "again", SOURCE, cwd=folder)
     again = folder / "again" / wheel.name  # from the packed sources: another folder, other times of the files
     assert again.read_bytes() == wheel.read_bytes(), "a second build gives other bytes"
@@ -96,13 +108,14 @@ def build_and_check_wheel(folder: Path) -> Path:
 
 
 def build_small(folder: Path, full: Path) -> Path:
-    """Build `collect-node-client`. It must have exactly the files of `collect_node` in the full wheel."""
+    """Build `collect-node-client`. It must have exactly the public files of the full wheel."""
     build = ("-m", "build", "--wheel", "--no-isolation", "--outdir", folder)
     run_command(sys.executable, *build, SOURCE / "collect_node", cwd=folder)
     (wheel,) = folder.glob("*.whl")
     with zipfile.ZipFile(wheel) as small_archive, zipfile.ZipFile(full) as full_archive:
         names = {name for name in small_archive.namelist() if ".dist-info" not in name}
         expected = {name for name in full_archive.namelist() if name.startswith("collect_node/")}
+    expected = {name for name in expected if not name.startswith(INTERNAL_FOLDER)}
     assert names == expected, f"the wheels differ in {sorted(names ^ expected)}"
     assert wheel.name.split("-")[1] == full.name.split("-")[1], "the wheels have different versions"
     print_status(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
@@ -124,6 +137,11 @@ def check_commands(commands: Path, work: Path) -> None:
     version = run_command(commands / "collect-node", "--version", cwd=work).strip()
     assert re.search(r"\d+\.\d+\.\d+(\.dev\d+)?$", version), f"--version said {version!r}"
     print_status(f"collect --help; collect-node --version: {version}")
+
+
+def check_imports(commands: Path, work: Path) -> None:
+    run_command(commands / "python", "-I", "-c", USE_INTERNAL_PACKAGES, cwd=work)
+    print_status("other programs see the internal packages only on request")
 
 
 def write_user_code(folder: Path) -> None:
@@ -206,6 +224,7 @@ def main() -> int:
             (small := folder / "small").mkdir()
             client_python = install_in_venv(build_small(small, full), small) / "python"
             check_commands(commands, work)
+            check_imports(commands, work)
             check_collection(commands, work, client_python)
             check_copy(commands, work, client_python)
         except AssertionError as error:

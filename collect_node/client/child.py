@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.client.errors import NotInstalled
+from collect_node.launcher import INTERNAL_ROOT
 from collect_node.platform.processes import ask_to_stop, kill_process_group, start_child
 from collect_node.schema.channel import HEADER, FrameKind, format_caller_address
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult
@@ -27,7 +28,7 @@ class ChannelClosed(Exception):
 
 def find_command(executable: Address | None) -> list[str]:
     """Return the words that start `collect`. Raises NotInstalled."""
-    if executable is None and (Path(__file__).parents[2] / "node" / "cli" / "copy").is_dir():
+    if executable is None and Path(INTERNAL_ROOT, "node", "cli", "copy").is_dir():
         return [sys.executable, "-P", "-m", "collect_node.launcher", "node.cli"]
     if path := shutil.which(executable or "collect"):
         return [path]
