@@ -3,6 +3,7 @@
 import re
 import tomllib
 from importlib import metadata
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -62,3 +63,13 @@ def test_what_is_installed_is_what_is_pinned() -> None:
     for name, (pin, _) in read_pins("requirements-dev.lock").items():
         if (pin.marker is None or pin.marker.evaluate()) and here.get(name) != get_pinned_version(pin):
             pytest.skip(f"not installed by make: {name} is {here.get(name)}, not {get_pinned_version(pin)}")
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["aiohttp", "asyncmy", "asyncpg", "botocore", "confluent-kafka", "fastavro", "pyiceberg", "pymongo", "redis"],
+)
+def test_a_library_whose_private_members_we_use_has_an_upper_bound(name: str) -> None:
+    declared = map(Requirement, chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()))
+    (bound,) = (part for wanted in declared if wanted.name == name for part in wanted.specifier if part.operator == "<")
+    assert bound.contains(get_pinned_version(read_pins("requirements-dev.lock")[name][0]))
