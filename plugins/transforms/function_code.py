@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from collect_node.launcher import INTERNAL_PACKAGES, INTERNAL_ROOT
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
 from plugins.option_decoding import find_nearest_name
 
@@ -61,6 +62,7 @@ class FunctionCode:
             self._file = Path(folder, self._module)
             self._root = self._file.parent
         else:
+            _refuse_name_clash(self._module, Path(folder))
             self._root = _find_root(self._module.partition(".")[0], Path(folder))
             self._file = _find_file(self._root, self._module) or Path()
             if not self._file.name:
@@ -83,6 +85,7 @@ class FunctionCode:
         for imported in (package, *imports):
             with contextlib.suppress(ImportError):  # a relative import without a package
                 other = importlib.util.resolve_name(imported, package)
+                _refuse_name_clash(other, self._root)
                 if other and other not in self._sources and (path := self._find_own_file(other)):
                     self._add_module(other, path)
 
@@ -120,6 +123,19 @@ class FunctionCode:
             fault = describe_exception(error, f"importing {self._module}")
             raise InvalidFunction(f"{fault.summary}: {fault.detail}") from None
         return module
+
+
+def _refuse_name_clash(module: str, root: Path) -> None:
+    """Raise InvalidFunction if the user has this module, but its import would lead to an internal package."""
+    package = module.partition(".")[0]
+    if package not in INTERNAL_PACKAGES:
+        return
+    for folder in (root, *(Path(entry) for entry in sys.path if entry not in _own_folders)):
+        if (file := _find_file(folder, module)) and not folder.samefile(INTERNAL_ROOT):
+            raise InvalidFunction(
+                f"{file} cannot be imported, because its name clashes with the package {package!r} of collect-node; "
+                f"rename your {package!r}, for example to 'my_{package}'"
+            )
 
 
 def _put_on_path(root: Path) -> None:

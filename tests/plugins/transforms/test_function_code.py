@@ -47,6 +47,27 @@ def test_a_syntax_error_names_its_line(tmp_path: Path) -> None:
         find_digest("bad.py:run", str(tmp_path))
 
 
+@pytest.mark.parametrize(
+    ("function", "statement", "file"),
+    [
+        ("main.py:run", "import state", "state.py"),
+        ("main.py:run", "def run(row): from plugins import rates", "plugins/rates.py"),
+        ("main.py:run", "import node", "libraries/node.py"),
+        ("plugins.rates:run", "", "plugins/rates.py"),
+    ],
+)
+def test_a_module_with_the_name_of_an_internal_package_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str, statement: str, file: str
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path / "libraries")
+    (tmp_path / "main.py").write_text(statement)
+    assert find_digest("main.py:run", str(tmp_path))
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).touch()
+    with pytest.raises(InvalidFunction, match=f"{file} cannot be imported, because its name clashes"):
+        find_digest(function, str(tmp_path))
+
+
 def test_a_submit_is_refused_while_nodes_have_different_code() -> None:
     table: dict[str, Any] = {"plugin": "python", "function": "a.py:run"}
     problems = SpecProblems()
