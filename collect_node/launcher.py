@@ -6,18 +6,13 @@ where they hide no module of a user. `sys.path` stays as it is, so all other mod
 A helper process is started with `python -P -m collect_node.launcher MODULE [ARGUMENTS]`.
 """
 
-# ruff: noqa: PTH112, PTH118, PTH120 -- pathlib is slow to import
-
 import importlib
-import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 
+from collect_node.platform.installation import INTERNAL_ROOT
+
 INTERNAL_PACKAGES = frozenset({"gossip", "node", "plugins", "sharding", "state", "tui"})
-_PACKAGE_FOLDER = os.path.dirname(__file__)
-_WHEEL_ROOT = os.path.join(_PACKAGE_FOLDER, "_internal")
-INTERNAL_ROOT = _WHEEL_ROOT if os.path.isdir(_WHEEL_ROOT) else os.path.dirname(_PACKAGE_FOLDER)
-"""The folder that holds the internal packages. In an editable install, it is the repository."""
 
 
 class _InternalFinder:

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.client.errors import NotInstalled
-from collect_node.launcher import INTERNAL_ROOT
+from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.platform.processes import ask_to_stop, kill_process_group, start_child
 from collect_node.schema.channel import HEADER, FrameKind, format_caller_address
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult

@@ -4,6 +4,7 @@
     folders     an open folder, and the calls that are relative to it
     paths       paths with `/` on every system, and the names that a system cannot store
     processes   start, stop and limit processes
+    installation  locates the internal packages
     loops       the event loop, and the signals that stop a program
     sockets     TCP options, and sockets for the processes of one user
     machine     the clock, the identity of the host, and the user

@@ -18,7 +18,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from collect_node.launcher import INTERNAL_PACKAGES, INTERNAL_ROOT
+from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
 from plugins.option_decoding import find_nearest_name
 
@@ -58,14 +59,15 @@ class FunctionCode:
         self._is_file = self._module.endswith(".py")
         self._sources: dict[str, tuple[Path, bytes]] = {}
         """The file and the content of each module, by name. That of a file which the task names is ""."""
+        self._imports: set[str] = set()
         if self._is_file:
             self._file = Path(folder, self._module)
             self._root = self._file.parent
         else:
-            _refuse_name_clash(self._module, Path(folder))
             self._root = _find_root(self._module.partition(".")[0], Path(folder))
             self._file = _find_file(self._root, self._module) or Path()
             if not self._file.name:
+                _refuse_name_clash(self._module, self._root)
                 raise InvalidFunction(f"there is no module {self._module!r}; install it, or write path/file.py:name")
         self._add_module("" if self._is_file else self._module, self._file)
         digests = sorted((name, _analyze_source(source)[0]) for name, (_, source) in self._sources.items())
@@ -85,7 +87,7 @@ class FunctionCode:
         for imported in (package, *imports):
             with contextlib.suppress(ImportError):  # a relative import without a package
                 other = importlib.util.resolve_name(imported, package)
-                _refuse_name_clash(other, self._root)
+                self._imports.add(other)
                 if other and other not in self._sources and (path := self._find_own_file(other)):
                     self._add_module(other, path)
 
@@ -97,6 +99,8 @@ class FunctionCode:
         """Run the module, unless this process has run the same code before. Returns the object with the name."""
         key = (self._file, self.digest)
         if key not in _modules:
+            for module in sorted(self._imports.union(self._sources)):
+                _refuse_name_clash(module, self._root)
             _modules[key] = self._run_module()
         members = vars(_modules[key])
         if self._name not in members:
@@ -158,7 +162,7 @@ def find_digest(reference: str, folder: str) -> str:
 def _find_root(package: str, folder: Path) -> Path:
     """Return the folder that holds a top-level module: where it is installed, or else the given one."""
     with contextlib.suppress(ImportError, ValueError):
-        spec = importlib.util.find_spec(package)
+        spec = None if package in INTERNAL_PACKAGES else importlib.util.find_spec(package)
         if spec and (places := [*(spec.submodule_search_locations or ()), *[spec.origin] * spec.has_location]):
             root = Path(str(places[0])).parent
             return folder if str(root) in _own_folders else root

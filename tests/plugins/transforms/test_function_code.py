@@ -8,7 +8,7 @@ import pytest
 from collect_node.plugin.functions import InvalidFunction
 from node.spec.functions import pin_function
 from node.spec.problems import SpecProblems
-from plugins.transforms.function_code import find_digest
+from plugins.transforms.function_code import FunctionCode, find_digest
 from tests.node.fake_plugins import make_spec_context
 
 FILES = {
@@ -61,11 +61,11 @@ def test_a_module_with_the_name_of_an_internal_package_is_refused(
 ) -> None:
     monkeypatch.syspath_prepend(tmp_path / "libraries")
     (tmp_path / "main.py").write_text(statement)
-    assert find_digest("main.py:run", str(tmp_path))
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).touch()
+    code = FunctionCode(function, str(tmp_path))  # a node must offer it, or the user would not see the error
     with pytest.raises(InvalidFunction, match=f"{file} cannot be imported, because its name clashes"):
-        find_digest(function, str(tmp_path))
+        code.load_function()
 
 
 def test_a_submit_is_refused_while_nodes_have_different_code() -> None:
