@@ -154,6 +154,8 @@ def configure_logging(config: Config) -> None:
     """Write all logs to standard error as text or JSON, including the logs of other libraries."""
     import structlog
 
+    from node.logs import mask_fields
+
     level = getattr(logging, config.log.level.upper())
     shared: list[structlog.typing.Processor] = [
         structlog.stdlib.add_log_level,
@@ -167,8 +169,13 @@ def configure_logging(config: Config) -> None:
             exception_formatter=structlog.dev.plain_traceback,  # no local variables: they may hold secrets
         )
     )
+    output: list[structlog.typing.Processor] = [
+        structlog.processors.format_exc_info,
+        lambda _logger, _method, fields: mask_fields(fields),
+        renderer,
+    ]
     structlog.configure(
-        processors=[*shared, structlog.processors.format_exc_info, renderer],
+        processors=[*shared, *output],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
@@ -176,7 +183,7 @@ def configure_logging(config: Config) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=[
-            structlog.stdlib.ProcessorFormatter.remove_processors_meta, structlog.processors.format_exc_info, renderer])
+            structlog.stdlib.ProcessorFormatter.remove_processors_meta, *output])
     )  # fmt: skip
     logging.basicConfig(level=max(level, logging.WARNING), handlers=[handler], force=True)
 

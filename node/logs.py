@@ -1,10 +1,17 @@
-"""Gives each module its logger. It imports structlog only for the first line, which `collect copy` rarely writes."""
+"""Gives each module its logger, and keeps the values of requests out of the log.
+
+It imports structlog only for the first line, which `collect copy` rarely writes.
+"""
 
 import contextlib
 import functools
+import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
+
+from plugins.masking import REQUEST_TABLES, mask_requests
+from plugins.option_decoding import MASK
 
 if TYPE_CHECKING:
     import asyncio
@@ -47,6 +54,32 @@ def keep_only_critical_logs() -> Iterator[None]:
         yield
     finally:
         _is_quiet = False
+
+
+def mask_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a log line without the values of URL parameters and headers."""
+    return {name: MASK if name in REQUEST_TABLES else _mask_field(value) for name, value in fields.items()}
+
+
+def _mask_field(value: object) -> object:
+    if isinstance(value, Mapping):
+        return mask_fields(value)
+    if isinstance(value, list | tuple):
+        return [_mask_field(item) for item in value]
+    text = value if isinstance(value, str) else repr(value)
+    masked = mask_requests(text)
+    return value if masked == text else masked
+
+
+class _MaskingFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return mask_requests(super().format(record))
+
+
+def mask_library_logs() -> None:
+    """Mask what libraries log in a worker, whose standard error is the node's log."""
+    assert logging.lastResort is not None
+    logging.lastResort.setFormatter(_MaskingFormatter())
 
 
 def report_loop_error(loop: "asyncio.AbstractEventLoop", context: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Finds the values of secrets in text, also where a server or a driver has encoded them."""
+"""Masks secrets in text: known values, also where a server has encoded them, and all values of a quoted request."""
 
 import base64
 import json
@@ -17,6 +17,22 @@ MIN_LENGTH_IN_DATA = 8
 MAX_MIXED_LENGTH = 256
 """Longest secret that is found in any mixture of escapes. The pattern of a longer one takes too long to compile."""
 _BASE64_SIGNS = {"+": "(?:[+-]|%2[Bb]|\\\\u002[Bb])", "/": "(?:[/_]|%2[Ff]|\\\\/)"}
+REQUEST_TABLES = ("cookies", "headers", "params")
+"""The names of the tables whose values no log keeps."""
+_REQUEST_VALUES = re.compile(
+    rf"""
+      (://) [^/\s]+ (?=@)                                           # the login of a URL
+    | (\S\?(?=[\w$%&\[]) | [&;\#][\w.$%\[\]-]{{1,64}}=) \S*[^\s:;,'")]  # its query, or a parameter after a space in it
+    | ((?i:{"|".join(REQUEST_TABLES)})['"]?\ ?[=:]\ ?) \w{{0,32}}[{{<(\[] .*  # a printed table
+    | ((?:(?i:authorization|cookie|api-?key)|\bX-[\w-]{{1,64}})['"]?:\ ) .+  # a single header
+    """,
+    re.VERBOSE,
+)
+
+
+def mask_requests(text: str) -> str:
+    """Mask the logins, parameters and headers that a text quotes, since no list of credentials' names is complete."""
+    return _REQUEST_VALUES.sub(rf"\1\2\3\4{MASK}", text)
 
 
 def mask_text(text: str, values: frozenset[str]) -> str:

@@ -27,7 +27,7 @@ from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from node.systems import load_systems
-from plugins.credential_names import is_credential, is_http_credential
+from plugins.credential_names import MIN_RANDOM_LENGTH, Certainty, is_credential, rate_credential
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
@@ -47,8 +47,6 @@ _OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {
 _FORBIDDEN_IN_TASK = ("password", "tls", "auth", *STORE_OPTIONS.values())
 _STORE_PASSWORDS = {"s3": "secret_key", "gcs": "service_account_key", "sftp": "password"}
 """The option of a store that takes the password of a connection. For Azure, its form decides."""
-_RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
-"""A parameter with such a value is probably a key, whatever its name."""
 _PUBLIC_HEADER = re.compile(r"accept.*|content-type|user-agent|prefer|.*version", re.IGNORECASE)
 _SAMPLE_STORE_URLS = ("s3://shop", "sftp://user@db.example.com")
 
@@ -318,7 +316,7 @@ def _hash_place(spec: ConnectionSpec) -> str:
         if parts.scheme in STORE_OPTIONS
         else "",
         path,
-        urlencode([pair for pair in selectors if not is_http_credential(pair[0])]),
+        urlencode([pair for pair in selectors if not is_credential(pair[0], in_request=True)]),
         spec.ssh and (spec.ssh.host, spec.ssh.port),
     ]
     return hashlib.blake2b(msgspec.json.encode(place), digest_size=4).hexdigest()
@@ -375,7 +373,7 @@ def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: Connecti
         f"{option}.{name}"
         for option, table in wanted.items()
         for name in (table if isinstance(table, dict) else ())
-        if name not in new.options.get(option, {}) and not (patch.password and is_http_credential(name))
+        if name not in new.options.get(option, {}) and not (patch.password and is_credential(name, in_request=True))
     ]
 
 
@@ -541,7 +539,7 @@ def _check_request(request: PluginTable) -> None:
     remedy = "remove it, and set it on the connection"
     headers = request.get("headers")
     for name in headers if isinstance(headers, dict) else ():
-        if is_http_credential(name):
+        if is_credential(name, in_request=True):
             raise InvalidOption("headers", f"have the credential {name[:64]}", remedy=remedy)
     for option in ("url", "params", "headers", "body"):
         text = msgspec.json.encode(request.get(option))
@@ -625,10 +623,14 @@ def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callabl
         return [_replace_credentials(item, path, name_secret) for item in value]
     if not isinstance(value, str) or not value or "{token}" in value:
         return value
-    in_header = path[-2:-1] == ("headers",)
-    is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else is_http_credential(path[-1])
-    is_random = path[0] == "params" and _RANDOM_TEXT.fullmatch(value)
-    return {"secret": name_secret(value)} if is_hidden or is_random else value
+    if path[-2:-1] == ("headers",):
+        is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1])
+    elif path[0] == "params":  # a secret is masked in the records too, where a short value may well be data
+        needed = Certainty.POSSIBLE if len(value) >= MIN_RANDOM_LENGTH else Certainty.LIKELY
+        is_hidden = rate_credential(path[-1], value, in_request=True) >= needed
+    else:
+        is_hidden = is_credential(path[-1], in_request=True)
+    return {"secret": name_secret(value)} if is_hidden else value
 
 
 def iter_credential_forms(value: str) -> Iterator[str]:

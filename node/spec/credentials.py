@@ -1,17 +1,19 @@
 """Finds credentials that a task holds as plain text. Everybody who may read the task can read them."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
-from plugins.credential_names import is_credential, is_http_credential
+from plugins.credential_names import Certainty, is_credential, rate_credential
 
 MIN_KEY_LENGTH = 16
 """Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
 _URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
+_FREE_TABLES = (".auth.body", ".login.fields", "steps.env")
+"""Tables in which the user chooses the names."""
 _AUTH_REMEDY = 'send it as {secret = "NAME"} in body or headers of auth'
 _SIGN_IN_URLS = {
     "auth/url": f"{_AUTH_REMEDY}, or move auth to a connection, which is stored as a secret",
@@ -44,7 +46,7 @@ def list_url_credentials(url: object) -> list[str]:
     if not (isinstance(url, str) and url.lower().startswith(("http://", "https://"))):
         return []
     query = parse_qsl(url.partition("?")[2].partition("#")[0])
-    return [name[:64] for name, value in query if is_http_credential(name) and _is_literal_text(value)]
+    return [name[:64] for name, value in query if is_credential(name, in_request=True) and _is_literal_text(value)]
 
 
 def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
@@ -78,7 +80,7 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
     for index, url in enumerate(urls):
         for name, value in parse_qsl(str(url).partition("?")[2].partition("#")[0]):
             is_word = name.lower() == "key" and len(value) < MIN_KEY_LENGTH
-            if is_http_credential(name) and not is_word:
+            if is_credential(name, in_request=True) and not is_word:
                 remedy = 'remove it, and send it as headers = {Authorization = {secret = "NAME"}}, or use login'
                 problems.add(f"{pointer}/urls/{index}", f"has the credential {name[:64]} in clear text", remedy=remedy)
 
@@ -86,10 +88,11 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     """Yield the location of each credential, and what to write instead."""
     if isinstance(value, dict):
-        is_credential_name = _choose_name_check(location)
+        in_request = location.endswith((".headers", ".params"))
+        has_free_names = in_request or location.endswith(_FREE_TABLES) or ".config." in f"{location}."
         for key, inner in value.items():
             field_path = f"{location}.{key}"
-            if is_credential_name and is_credential_name(key) and _is_literal_text(inner):
+            if has_free_names and _needs_warning(key, inner, in_request=in_request):
                 yield field_path, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _find_credentials(inner, field_path)
@@ -100,12 +103,8 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
         yield from _find_url_credentials(value, location)
 
 
-def _choose_name_check(location: str) -> Callable[[str], bool] | None:
-    """Return the check for the names in a table; None unless the user chooses these names."""
-    if location.endswith((".headers", ".params")):
-        return is_http_credential
-    is_free = location.endswith((".auth.body", ".login.fields", "steps.env")) or ".config." in f"{location}."
-    return is_credential if is_free else None
+def _needs_warning(name: str, value: object, *, in_request: bool) -> bool:
+    return _is_literal_text(value) and rate_credential(name, str(value), in_request=in_request) >= Certainty.LIKELY
 
 
 def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:
@@ -117,7 +116,7 @@ def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:
     if ":" in parts.netloc.rpartition("@")[0]:
         yield location, 'password = {secret = "NAME"}'
     for name, value in query:
-        if is_http_credential(name) and _is_literal_text(value):
+        if _needs_warning(name, value, in_request=True):
             yield location, '{secret = "NAME"} in params or headers'
 
 

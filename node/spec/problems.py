@@ -11,14 +11,14 @@ from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
-from plugins.credential_names import is_http_credential
+from plugins.credential_names import Certainty, rate_credential
 
 MASK = "***"
 MAX_SHOWN_LENGTH = 200
 """Characters of a wrong value that an error repeats."""
 
 _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
-_PARAMETER = re.compile(r"(?<=[?&;])([\w.$-]{1,64})=[^&;#\s]+")
+_PARAMETER = re.compile(r"(?<=[?&;])([\w.$-]{1,64})=([^&;#\s]+)")
 
 
 class InvalidSpec(Exception):
@@ -43,7 +43,8 @@ def redact_value(value: Any) -> Any:
 
 
 def _mask_parameter(match: re.Match[str]) -> str:
-    return f"{match[1]}={MASK}" if is_http_credential(match[1]) else match[0]
+    name, value = match.groups()
+    return f"{name}={MASK}" if rate_credential(name, value, in_request=True) >= Certainty.LIKELY else match[0]
 
 
 def escape_pointer(token: str) -> str:

@@ -18,6 +18,7 @@ from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
+from plugins.credential_names import Certainty, rate_credential
 from plugins.http.body import (
     BodyFormat,
     UnreadableBody,
@@ -27,7 +28,7 @@ from plugins.http.body import (
     parse_body,
 )
 from plugins.http.session import MAX_REDIRECTS
-from plugins.masking import mask_text
+from plugins.masking import MIN_LENGTH_IN_DATA, mask_text
 from plugins.net import explain_connection_error
 
 if TYPE_CHECKING:
@@ -70,6 +71,16 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         return f"{self.method} {_describe_url(self.url)}"
+
+    def mask_credentials(self, text: str) -> str:
+        """Mask the parameters and headers that may be credentials, also those that the task has as plain text."""
+        words = (
+            word
+            for name, value in (*self.url.query.items(), *self.headers.items())
+            if rate_credential(name, value, in_request=True) >= Certainty.POSSIBLE
+            for word in value.split()
+        )
+        return mask_text(text, frozenset(word for word in words if len(word) >= MIN_LENGTH_IN_DATA))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +133,8 @@ class HttpResponse:
     @property
     def excerpt(self) -> str:
         """The beginning of the body on one line."""
-        return " ".join(self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace").split())[:EXCERPT_CHARS]
+        text = self.request.mask_credentials(self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace"))
+        return " ".join(text.split())[:EXCERPT_CHARS]
 
     @property
     def summary(self) -> str:

@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
 from plugins import row_security
-from plugins.credential_names import is_http_credential
+from plugins.credential_names import is_credential
 from plugins.net import get_route, is_command
 from plugins.sqlalchemy.system import SYSTEM
 
@@ -82,7 +82,7 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
 def _find_credential(url: str) -> str:
     """Name a parameter that holds a credential, also within a connection string such as `odbc_connect`; "" if none."""
     for name, value in _PARAMETER.findall(unquote_plus(url)):
-        if is_http_credential(name) and not _SIGN_IN_SETTING.fullmatch(f"{name}={value}"):
+        if is_credential(name, in_request=True) and not _SIGN_IN_SETTING.fullmatch(f"{name}={value}"):
             return str(name)
     return ""
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.credential_names import may_be_credential
+from plugins.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.structure.catalog import read_catalog
@@ -24,7 +24,6 @@ _OWNER = re.compile(
 """Finds the table in a statement that creates one of its parts."""
 _CONSTRAINT = re.compile(rf"ALTER TABLE (ONLY )?{_NAME}\.{_NAME}\s+ADD CONSTRAINT ({_NAME}) (PRIMARY KEY)?")
 _PARTS = {"CONSTRAINT", "CHECK CONSTRAINT", "FK CONSTRAINT", "INDEX", "TRIGGER", "RULE", "POLICY", "DEFAULT"}
-_URL_WITH_PASSWORD = re.compile(r"://[^/]*:[^/]*@")
 _KINDS = {
     "FK CONSTRAINT": "foreign-key",
     "CHECK CONSTRAINT": "constraint",
@@ -123,7 +122,7 @@ async def _copy_settings(source: Database, sink: Database, plan: StructurePlan) 
     """
     [[database]] = await sink.fetch_rows("SELECT quote_ident(current_database())")
     for name, value in await source.fetch_rows(f"SELECT name, value FROM ({_SETTINGS}) AS s WHERE is_copied"):  # noqa: S608
-        if may_be_credential(name) or _URL_WITH_PASSWORD.search(value):
+        if rate_credential(name, value) >= Certainty.POSSIBLE:
             message = "this setting of the database may hold a secret, so it is not copied"
             plan.findings.append(Finding("loss", "setting", name, message, "set it with ALTER DATABASE in the sink"))
             continue

@@ -34,7 +34,7 @@ from node.spec.streams import is_stream_pattern, matches_stream, name_stream_fol
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
-from plugins.credential_names import is_credential, is_http_credential, may_be_credential
+from plugins.credential_names import Certainty, is_credential, rate_credential
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
@@ -371,7 +371,7 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     if table["plugin"] in ("http", *FILE_PLUGINS) and str(table.get(option)).startswith(("http://", "https://")):
         url = urlsplit(table[option])
         pairs = parse_qsl(url.query, keep_blank_values=True)
-        if hidden := {name: value for name, value in pairs if is_http_credential(name)}:
+        if hidden := {name: value for name, value in pairs if is_credential(name, in_request=True)}:
             table[option] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
             table["params"] = table.get("params", {}) | hidden
     return table
@@ -535,7 +535,7 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
     if not isinstance(table, dict) or not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
-        if is_http_credential(key) or may_be_credential(key):
+        if rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
             stem = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)

@@ -49,7 +49,7 @@ from node.execution.workers.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
-from node.logs import report_loop_error
+from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
@@ -202,6 +202,7 @@ def main() -> None:
 def run_worker(descriptor: int, parent: int, *, prepare: Callable[[socket.socket], None] | None = None) -> None:
     """Serve the node at this socket until it leaves. `prepare` is called first, in the environment of the jobs."""
     hide_credential_variables()
+    mask_library_logs()
     exit_with_parent(parent)
     volunteer_for_memory_kill()  # workers die before the node
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second

@@ -26,7 +26,8 @@ from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.services.audit.chain import AuditChain, LogTampered
 from node.spec.problems import MASK, escape_pointer
-from plugins.credential_names import is_http_credential
+from plugins.credential_names import Certainty, rate_credential
+from plugins.masking import REQUEST_TABLES, mask_requests
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -46,7 +47,9 @@ MAX_CHANGES = 20
 MAX_VALUE_LENGTH = 120
 """Maximum characters in a value or a pointer."""
 _IN_URL = re.compile(r"(?<=://)[^/]*(?=@)|(?<=\?).*", re.DOTALL)
-"""Matches the user, password and query of a URL."""
+"""Matches the user, password and query of a URL, even if they contain spaces."""
+_MASKED_OPTIONS = frozenset({*REQUEST_TABLES, "args", "body", "config", "env", "login"})
+"""Options that may hold a credential under any name."""
 
 
 class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
@@ -111,7 +114,7 @@ class AuditJournal:
             who=caller.name if caller else None,
             address=request.remote or "",
             operation=route.name if route else request.method[:20],
-            on=(response.headers.get("Location") or request.path_qs)[:MAX_PATH_LENGTH],
+            on=(response.headers.get("Location") or _describe_path(request))[:MAX_PATH_LENGTH],
             status=response.status,
             tenant=caller.tenant if caller else None,
             changes=diff_for_audit(*request[CHANGE]) if CHANGE in request else {},
@@ -198,6 +201,14 @@ class AuditJournal:
                 return self.chain.number, str(error)
 
 
+def _describe_path(request: web.Request) -> str:
+    """Return the path and the query. Only the operation's own parameters keep their values: they say what it did."""
+    route = get_route(request)
+    known = {parameter.name for parameter in route.parameters} if route else set()
+    query = [(name, mask_requests(value) if name in known else MASK) for name, value in request.query.items()]
+    return str(request.rel_url.with_query(query))
+
+
 def diff_for_audit(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:
     """Map each JSON pointer that changed to (value before, value after), without credentials."""
     old, new = (dict(_walk_leaves(msgspec.to_builtins(value), "")) for value in (before, after))
@@ -217,10 +228,12 @@ def _walk_leaves(value: Any, pointer: str) -> Iterator[tuple[str, Any]]:
 
 
 def _mask_value(pointer: str, value: Any) -> Any:
+    *parents, name = pointer.split("/")
+    if value is not None and _MASKED_OPTIONS.intersection([*parents, name]):
+        return MASK
     if isinstance(value, int) and value.bit_length() > 63:  # calls between nodes cannot carry it
         value = str(value)
     if not isinstance(value, str):
         return value
-    if is_http_credential(pointer.rpartition("/")[2]):
-        return MASK
-    return (_IN_URL.sub(MASK, value) if "://" in value else value)[:MAX_VALUE_LENGTH]
+    text = mask_requests(_IN_URL.sub(MASK, value) if "://" in value or name == "url" else value)[:MAX_VALUE_LENGTH]
+    return MASK if rate_credential(name, text, in_request=True) >= Certainty.LIKELY else text

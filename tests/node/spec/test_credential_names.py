@@ -53,7 +53,7 @@ HTTP_PATHS: dict[str, Callable[[str], bool]] = {
     "copy": lambda name: is_secret_of_copy(f"{API}?{name}={VALUE}"),
     "copy --set": lambda name: is_secret_of_copy(API, f"source.params.{name}={VALUE}"),
     "connection": lambda name: is_secret_of_connection(f"{API}?{name}={VALUE}"),
-    "audit": lambda name: VALUE not in str(diff_for_audit({}, {"params": {name: VALUE}})),
+    "audit": lambda name: VALUE not in str(diff_for_audit({}, {"source": {name: VALUE}})),
     "error": lambda name: VALUE not in redact_value(f"{API}?a=1&{name}={VALUE}"),
 }
 OTHER_PATHS: dict[str, Callable[[str], bool]] = {
@@ -68,6 +68,27 @@ def test_each_path_knows_the_same_credentials(path: str) -> None:
     is_hidden = (HTTP_PATHS | OTHER_PATHS)[path]
     assert [name for name in (*CREDENTIALS, *ORDINARY) if is_hidden(name)] == [*CREDENTIALS]
     assert is_hidden("key") == (path in HTTP_PATHS)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_likely"),
+    [
+        ("user_key", "9f3c1ab77d04e5fa", True),
+        ("appid", "9f3c1ab77d04e5fa6b21c90d8e4f7a1b", True),
+        ("wskey", "123e4567-e89b-12d3-a456-426614174000", True),
+        ("project_key", "PLATFORM-2024", False),
+        ("object_key", "reports/2024/01/summary.csv", False),
+        ("commit", "9f3c1ab77d04e5fa6b21c90d8e4f7a1b", False),
+        ("page_token", "9f3c1ab77d04e5fa6b21c90d8e4f7a1b", False),
+    ],
+)
+def test_a_likely_credential_is_warned_of_but_not_refused(name: str, value: str, is_likely: bool) -> None:
+    url = f"{API}?{name}={value}"
+    assert is_warned_of(url=url) == is_likely
+    assert is_warned_of(headers={name: value}) == is_likely
+    assert is_warned_of(config={name: value}) == is_likely
+    assert (value not in redact_value(url)) == is_likely
+    assert not is_refused(refuse_url_credentials, url=url)
 
 
 @pytest.mark.parametrize("name", ["CREDENTIAL", "ORDINARY"])
