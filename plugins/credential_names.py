@@ -29,8 +29,7 @@ _NAME_OF_KEY = re.compile(r"key$|token|auth(?!or)|session|app[-_]?id$|^code$", r
 _KEY = re.compile(r"(?=[a-z]{0,15}\d)(?=\d{0,15}[a-z])[a-z\d]{16}|(-[a-f\d]{4}){3}-[a-f\d]{12}", re.IGNORECASE)
 """Sixteen mixed letters and digits in a row, or a UUID."""
 _LOGIN = re.compile(r"://[^/?#:]*:[^/]*@|^Bearer \S{8,}$")
-MIN_RANDOM_LENGTH = 20
-_RANDOM_TEXT = re.compile(rf"(?=.*\d)[\w+/=-]{{{MIN_RANDOM_LENGTH},}}")
+_RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
 _MAX_NAME_LENGTH = 256
 """Characters at the end of a name that are rated. It bounds the time of the search."""
 

@@ -27,7 +27,7 @@ from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from node.systems import load_systems
-from plugins.credential_names import MIN_RANDOM_LENGTH, Certainty, is_credential, rate_credential
+from plugins.credential_names import Certainty, is_credential, rate_credential
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
@@ -623,14 +623,11 @@ def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callabl
         return [_replace_credentials(item, path, name_secret) for item in value]
     if not isinstance(value, str) or not value or "{token}" in value:
         return value
-    if path[-2:-1] == ("headers",):
-        is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1])
-    elif path[0] == "params":  # a secret is masked in the records too, where a short value may well be data
-        needed = Certainty.POSSIBLE if len(value) >= MIN_RANDOM_LENGTH else Certainty.LIKELY
-        is_hidden = rate_credential(path[-1], value, in_request=True) >= needed
-    else:
-        is_hidden = is_credential(path[-1], in_request=True)
-    return {"secret": name_secret(value)} if is_hidden else value
+    in_header = path[-2:-1] == ("headers",)
+    is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else is_credential(path[-1], in_request=True)
+    # A name such as `project_key` must not count, because a secret is masked in the records too.
+    is_random = path[0] == "params" and rate_credential("", value, in_request=True) >= Certainty.POSSIBLE
+    return {"secret": name_secret(value)} if is_hidden or is_random else value
 
 
 def iter_credential_forms(value: str) -> Iterator[str]:
