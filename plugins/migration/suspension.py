@@ -98,10 +98,10 @@ async def restore_rules(db: Database, record: MigrationRecord) -> None:
         for rule in record.suspended:
             if rule.identity in active:
                 continue
-            if is_postgresql(db):
-                await db.execute(rule.restore)
-            else:
+            if isinstance(db, Mysql):
                 await _restore_mysql_rule(db, rule)
+            else:
+                await db.execute(rule.restore)
         for rule in record.suspended:
             if rule.index:
                 await _restore_index_name(db, rule)
@@ -220,11 +220,11 @@ async def _restore_index_name(db: Database, rule: SuspendedRule) -> None:
         await db.execute(f"ALTER TABLE {table} RENAME INDEX {db.quote_name(rule.name)} TO {db.quote_name(rule.index)}")
 
 
-async def _restore_mysql_rule(db: Database, rule: SuspendedRule) -> None:
+async def _restore_mysql_rule(db: Mysql, rule: SuspendedRule) -> None:
     [[usual]] = await db.fetch_rows("SELECT @@sql_mode")
     settings = f"SET sql_mode = {PLACEHOLDER}, foreign_key_checks = {PLACEHOLDER}"
     await db.execute(settings, usual if rule.sql_mode is None else rule.sql_mode, 0)
     try:
-        await db.execute(rule.restore)
+        await db.execute_definition(rule.restore)
     finally:
         await db.execute(settings, usual, 1)

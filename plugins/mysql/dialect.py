@@ -73,6 +73,9 @@ FIXED_BINARY = "BINARY"
 """`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
 UTF8_CHAR_BYTES = 4
 """The bytes that the server counts per character."""
+COM_SET_OPTION = 0x1B
+MULTI_STATEMENTS_ON = b"\0\0"
+MULTI_STATEMENTS_OFF = b"\1\0"
 NO_TABLE = 1146
 LOCK_TIMEOUT = 1205
 CONCURRENT_DDL = 1684
@@ -372,6 +375,20 @@ class Mysql(ServerDatabase):
     async def execute(self, statement: str, *values: Any) -> None:
         async with self.guard_call():
             await self.connection.cursor().execute(self._interpolate_values(statement, values))
+
+    async def execute_definition(self, statement: str) -> None:
+        """Execute a text that comes from SHOW CREATE. The server refuses it if it reads more than one statement."""
+        await self._set_option(MULTI_STATEMENTS_OFF)
+        try:
+            await self.execute(statement)
+        finally:
+            if self._is_open() and not self._interrupted:
+                await self._set_option(MULTI_STATEMENTS_ON)
+
+    async def _set_option(self, option: bytes) -> None:
+        async with self.guard_call():
+            await self.connection._execute_command(COM_SET_OPTION, option)  # noqa: SLF001 -- the driver has no method
+            await self.connection.read_packet()
 
     async def execute_script(self, script: str) -> bool:
         async with self.guard_call():

@@ -14,6 +14,7 @@
 
     prepared         the route for a sink that has the application's tables
     same_postgresql  the route from PostgreSQL to PostgreSQL; `pg_dump` runs that program
+    pg_archive       reads the objects from its archive
     same_mysql       the route from MySQL to MySQL
     translation      the route from MySQL or SQLite to PostgreSQL
     source_tables    chooses its types

@@ -10,9 +10,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from collect_node.plugin import CollectError, Permanent
+from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Connect, Database
 from plugins.structure.plan import DdlStatement, Phase, StructurePlan
+from plugins.structure.quoting import quote_text
 
 STATEMENTS_PER_TRANSACTION = 50
 POSTGRESQL_SETTINGS = (
@@ -56,8 +58,9 @@ async def run_phase(
 
 
 def join_statements(statements: Sequence[DdlStatement]) -> str:
-    """Return one script for PostgreSQL."""
-    return "\n;\n".join(statement.sql for statement in statements)
+    """Return one command for PostgreSQL. EXECUTE parses each statement alone, and lets none end the transaction."""
+    steps = "".join(f"EXECUTE {quote_text(statement.sql)};\n" for statement in statements)
+    return "DO " + quote_text(f"BEGIN\n{steps}END")
 
 
 def get_sqlstate(error: CollectError) -> str:
@@ -90,7 +93,7 @@ class _Builder:
 
     async def _execute(self, batch: Sequence[DdlStatement]) -> None:
         db = self._db
-        if isinstance(db, Postgresql):
+        if not isinstance(db, Mysql):
             async with db.transaction():
                 await db.execute(self._settings)
                 await db.execute(join_statements(batch))
@@ -98,7 +101,7 @@ class _Builder:
         for statement in batch:
             if statement.settings:
                 await db.execute(f"SET {statement.settings}")
-            await db.execute(statement.sql)
+            await db.execute_definition(statement.sql)
 
     def _is_done(self, statement: DdlStatement, error: Permanent) -> bool:
         cause = error.__cause__

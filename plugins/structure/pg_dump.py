@@ -1,4 +1,4 @@
-"""Runs pg_dump, and splits its output into one entry for each object."""
+"""Runs pg_dump, which writes the statements for each object of a database."""
 
 import asyncio
 import contextlib
@@ -8,41 +8,27 @@ import shutil
 import ssl
 import subprocess
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from collect_node.plugin import Permanent
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.url import ConnectionSettings
+from plugins.structure.pg_archive import DumpEntry, read_archive
 
 _FOLDERS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin", "opt/homebrew/opt/*/bin", "usr/local/opt/*/bin")
 """Where packages put the programs of each version, outside of PATH."""
 _OPTIONS = (
-    *("--no-owner", "--no-privileges", "--no-tablespaces", "--no-publications", "--no-subscriptions", "--no-blobs"),
+    *("--format=custom", "--section=pre-data", "--section=post-data"),
+    *("--no-privileges", "--no-publications", "--no-subscriptions", "--no-blobs"),
     *("--no-password", "--encoding=UTF8", "--lock-wait-timeout=60s"),
     *("--exclude-schema=_collect", "--exclude-table=*._collect_*"),
 )
 _SSL_MODES = {"off": "disable", "auto": "prefer", "on": "require", "verify": "verify-full"}
-_HEADER = re.compile(r"^--\n-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: .*\n--\n", re.MULTILINE)
-_END = "--\n-- PostgreSQL database dump complete"
-_NEXT_SETTINGS = re.compile(r"(\s*^SET default_\w+ = .*;)*\s*\Z", re.MULTILINE)
-_ACCESS_METHOD = re.compile(r"^SET default_table_access_method = (.*);", re.MULTILINE)
 
 
-class DumpEntry(NamedTuple):
-    """An object. `type` and `name` are pg_dump's, such as "FK CONSTRAINT" and "sales sales_shop_fkey"."""
-
-    name: str
-    type: str
-    schema: str
-    sql: str
-
-
-async def dump_sections(
-    source: Postgresql, excluded: Sequence[str], unreadable: Sequence[str]
-) -> tuple[list[DumpEntry], list[DumpEntry]]:
-    """Return the entries that belong before and after the rows.
+async def dump_objects(source: Postgresql, excluded: Sequence[str], unreadable: Sequence[str]) -> list[DumpEntry]:
+    """Return the objects without their owners, privileges and tablespaces.
 
     `excluded`: quoted names of tables. `unreadable`: those of the sequences whose values the user may not read.
     Raises Permanent (code "pg_dump") if the program is missing, is too old, or fails.
@@ -58,9 +44,7 @@ async def dump_sections(
         environment["PGPASSWORD"] = await source.settings.fetch_password()
         if not conforms:
             environment["PGOPTIONS"] = "-c standard_conforming_strings=on"
-        before = await _run_program([*command, "--section=pre-data"], environment)
-        after = await _run_program([*command, "--section=post-data"], environment)
-    return [*split_dump(before)], [*split_dump(after)]
+        return [*read_archive(await _run_program(command, environment))]
 
 
 async def find_pg_dump(version: int) -> str:
@@ -68,7 +52,7 @@ async def find_pg_dump(version: int) -> str:
     newest = 0
     for program in _list_programs():
         with contextlib.suppress(Permanent):
-            match = re.search(r"\) (\d+)", await _run_program([program, "--version"], dict(os.environ)))
+            match = re.search(rb"\) (\d+)", await _run_program([program, "--version"], dict(os.environ)))
             newest = max(newest, int(match[1]) if match else 0)
             if newest >= version:
                 return program
@@ -81,22 +65,6 @@ def _list_programs() -> list[str]:
     on_path = (shutil.which("pg_dump", path=folder) for folder in os.get_exec_path())
     packaged = (str(path) for folder in _FOLDERS for path in sorted(Path("/").glob(f"{folder}/pg_dump")))
     return [*dict.fromkeys(filter(None, (*on_path, *packaged)))]
-
-
-def split_dump(text: str) -> Iterator[DumpEntry]:
-    """Split the plain output of pg_dump. The settings at its beginning are left out."""
-    head, *parts = _HEADER.split(text.rpartition(_END)[0])
-    method = "heap"
-    for name, kind, schema, body in zip(parts[::4], parts[1::4], parts[2::4], parts[3::4], strict=True):
-        method = [method, *_ACCESS_METHOD.findall(head)][-1]
-        settings = _NEXT_SETTINGS.search(body)
-        assert settings is not None
-        head = settings[0]
-        sql = body[: settings.start()].strip().removesuffix(";")
-        if method != "heap" and kind in ("TABLE", "MATERIALIZED VIEW"):
-            sql = f"SET LOCAL default_table_access_method = {method};\n{sql};\nRESET default_table_access_method"
-        if any(line and not line.startswith("--") for line in sql.splitlines()):
-            yield DumpEntry(name, kind, "" if schema == "-" else schema, sql)
 
 
 def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, str]:
@@ -130,7 +98,7 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
     return {name: value for name, value in environment.items() if value}
 
 
-async def _run_program(command: Sequence[str], environment: dict[str, str]) -> str:
+async def _run_program(command: Sequence[str], environment: dict[str, str]) -> bytes:
     pipe = subprocess.PIPE
     try:
         process = subprocess.Popen(  # noqa: S603, ASYNC220 -- the loop has no subprocesses on Windows
@@ -145,4 +113,4 @@ async def _run_program(command: Sequence[str], environment: dict[str, str]) -> s
     if process.returncode:
         reason = errors.decode(errors="replace").strip().partition("\n")[0].removeprefix("pg_dump: error: ")
         raise Permanent(f"pg_dump has failed: {reason}", code="pg_dump")
-    return output.decode()
+    return output

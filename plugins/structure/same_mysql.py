@@ -17,7 +17,7 @@ from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, Sequ
 from plugins.structure.programs import Program, find_hidden_objects, read_programs
 from plugins.structure.row_checks import check_values
 from plugins.structure.sequences import read_table_counters
-from plugins.structure.tokens import split_tokens, walk_tokens
+from plugins.structure.tokens import replace_code, split_tokens, walk_tokens
 
 _SETTINGS = "sql_mode = 'NO_ENGINE_SUBSTITUTION', foreign_key_checks = 0, lock_wait_timeout = 86400"
 """Without the checks a foreign key is added at once, and the rows arrive as the source has them."""
@@ -30,9 +30,10 @@ _PRIVILEGES = {
     "procedure": ("CREATE ROUTINE",),
     "event": ("EVENT",),
 }
-_COLLATION = re.compile(r"(?<=COLLATE[ =])\w+|(?<=collation_connection = ')\w+")
+_COLLATION = r"(?<=COLLATE[ =])\w+"
+_SESSION_COLLATION = re.compile(r"(?<=collation_connection = ')\w+")
 _ENGINE = re.compile(r"^ ENGINE=(\w+)")
-_OTHER_ENGINES_OPTIONS = re.compile(r" (ROW_FORMAT=(FIXED|PAGE)|PAGE_CHECKSUM=\d|TRANSACTIONAL=\d)")
+_OTHER_ENGINES_OPTIONS = r" (ROW_FORMAT=(FIXED|PAGE)|PAGE_CHECKSUM=\d|TRANSACTIONAL=\d)"
 
 
 async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> StructurePlan:
@@ -102,9 +103,6 @@ class _Planner:
     def _add_statement(self, phase: Phase, kind: str, subject: str, sql: str) -> None:
         self.plan.statements.append(DdlStatement(phase, kind, subject, sql, self._settings))
 
-    def _replace_collations(self, sql: str) -> str:
-        return _COLLATION.sub(lambda match: self._choose_collation(match[0]), sql)
-
     def _choose_collation(self, name: str) -> str:
         """MySQL and MariaDB each lack the newest collations of the other."""
         charset, _, rest = name.partition("_")
@@ -128,8 +126,9 @@ class _Planner:
 
     async def add_table(self, name: str) -> None:
         quoted = self._sink.quote_name(name)
-        sql = self._inventory.definitions[name].replace(f"nextval({self._sink.quote_name(self._database)}.", "nextval(")
-        table = parse_table(self._replace_collations(sql), is_mysql=True)
+        own_sequence = re.escape(f"nextval({self._sink.quote_name(self._database)}.")
+        sql = replace_code(own_sequence, "nextval(", self._inventory.definitions[name])
+        table = parse_table(replace_code(_COLLATION, self._choose_collation, sql), is_mysql=True)
         if self._source.is_mariadb and not self._sink.is_mariadb:
             self._rename_checks(name, table)
         late = self._add_indexes(name, table)
@@ -158,7 +157,8 @@ class _Planner:
             named = f"CONSTRAINT {self._sink.quote_name(new)} {clause}"
             start = old or self._sink.quote_name(check.column)
             table.items = [
-                item.replace(old + clause, named) if item.startswith(start) else item for item in table.items
+                replace_code(re.escape(old + clause), named, item) if item.startswith(start) else item
+                for item in table.items
             ]
 
     def _add_indexes(self, name: str, table: ParsedTable) -> list[str]:
@@ -179,8 +179,8 @@ class _Planner:
         if engine is None or engine[1].lower() in SNAPSHOT_ENGINES:
             return table.options
         self._add_note("engine", name, f"its engine becomes InnoDB instead of {engine[1]}, which has no transactions")
-        options = re.sub(rf"\bENGINE( ?= ?){engine[1]}\b", r"ENGINE\1InnoDB", table.options)
-        return _OTHER_ENGINES_OPTIONS.sub("", options)
+        options = replace_code(rf"\bENGINE ?= ?{engine[1]}\b", "ENGINE=InnoDB", table.options)
+        return replace_code(_OTHER_ENGINES_OPTIONS, "", options)
 
     async def _try_columns(self, name: str, body: str) -> None:
         """MySQL cannot roll DDL back, but a temporary table shows whether it knows the types and functions."""
@@ -189,7 +189,7 @@ class _Planner:
             return
         await sink.execute("SET @collect_mode = @@sql_mode, sql_mode = ''")
         try:
-            await sink.execute(f"CREATE TEMPORARY TABLE _collect_trial ({body}) CHARACTER SET latin1")
+            await sink.execute_definition(f"CREATE TEMPORARY TABLE _collect_trial ({body}) CHARACTER SET latin1")
             await sink.execute("DROP TEMPORARY TABLE _collect_trial")
         except Permanent as error:
             if error.code == "query" and "Invalid default" not in str(error):  # that depends on the character set
@@ -215,7 +215,8 @@ class _Planner:
                     missing.add(program.name)
                 self.plan.findings.append(Finding("loss", program.kind, program.name, *problem, program.sql))
                 continue
-            settings = f"{self._settings}, {self._replace_collations(program.settings)}"
+            own_settings = _SESSION_COLLATION.sub(lambda match: self._choose_collation(match[0]), program.settings)
+            settings = f"{self._settings}, {own_settings}"
             if not self._sink.is_mariadb:  # MySQL 8 has dropped this mode, which is a default of the others
                 settings = re.sub(r"NO_AUTO_CREATE_USER,|,?NO_AUTO_CREATE_USER", "", settings)
             phase = _PHASES.get(program.kind, "tables")
@@ -237,6 +238,8 @@ class _Planner:
         """Return why a program is not created, and the remedy."""
         if not program.sql:
             return "the user may not read its definition", "connect as its definer, or as a user who may read it"
+        if "/*M!" in program.sql and self._sink.is_mariadb and not self._source.is_mariadb:
+            return "MariaDB would run its comment /*M! ... */ as code", "remove the comment in the source"
         calls = {word for word, after in itertools.pairwise(words) if after == "("}
         if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else {*words}):
             return f"it uses {min(lacking)}, which is not migrated", "create it yourself when the sink has that"

@@ -11,7 +11,8 @@ from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, quote_table
-from plugins.structure.pg_dump import DumpEntry, dump_sections
+from plugins.structure.pg_archive import DumpEntry
+from plugins.structure.pg_dump import dump_objects
 from plugins.structure.plan import DdlStatement, Finding, Phase, SequencePair, StructurePlan
 from plugins.structure.quoting import quote_text
 from plugins.structure.rehearsal import rehearse_plan, withdraw_statements
@@ -49,19 +50,19 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
     sequences = await source.fetch_rows(SEQUENCES)
     unreadable = [source.quote_name(schema, name) for schema, name, is_readable, _ in sequences if not is_readable]
     try:
-        before, after = await dump_sections(source, [quote_table(source, name) for name in excluded], unreadable)
+        entries = await dump_objects(source, [quote_table(source, name) for name in excluded], unreadable)
     except Permanent as error:
         problem, _, remedy = str(error).partition("; ")
         remedy = ", or ".join(filter(None, (remedy, "create the application's tables in the sink yourself")))
         plan.findings.append(Finding("obstacle", "pg-dump", "", problem, remedy))
         return plan
-    for entry in before:
+    for entry in entries:
         if entry.type == "USER MAPPING":  # it may hold a password
             message = "a user mapping is not copied"
             plan.findings.append(Finding("loss", "user-mapping", entry.name, message, "create it in the sink"))
-        else:
+        elif not entry.follows_rows:
             plan.statements.append(_build_statement(source, entry, "tables"))
-    plan.statements += _arrange_late_entries(source, after)
+    plan.statements += _arrange_late_entries(source, [entry for entry in entries if entry.follows_rows])
     await _copy_settings(source, sink, plan)
     catalog = await read_catalog(source)
     plan.expected = [replace(entry, definition="") for entry in catalog if entry.table not in excluded]
@@ -93,7 +94,8 @@ def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterato
     for entry in entries:
         statement = _build_statement(db, entry, _LATE_PHASES.get(entry.type, "cutover"))
         constraint = _CONSTRAINT.match(entry.sql)
-        if (constraint and constraint[3]) or "REPLICA IDENTITY USING INDEX" in entry.sql:
+        is_identity = statement.phase == "indexes" and "REPLICA IDENTITY USING INDEX" in entry.sql
+        if (constraint and constraint[3]) or is_identity:
             keys.add((entry.schema, statement.subject.removeprefix(f"{statement.table}.")))
             yield replace(statement, phase="tables")
         elif entry.type == "MATERIALIZED VIEW DATA":
@@ -127,7 +129,7 @@ async def _copy_settings(source: Database, sink: Database, plan: StructurePlan) 
             plan.findings.append(Finding("loss", "setting", name, message, "set it with ALTER DATABASE in the sink"))
             continue
         change = f"ALTER DATABASE {database} SET {sink.quote_name(name)} FROM CURRENT"
-        sql = f"SELECT set_config({quote_text(name)}, {quote_text(value)}, true);\n{change}"
+        sql = f"SELECT pg_catalog.set_config({quote_text(name)}, {quote_text(value)}, true);\n{change}"
         plan.statements.append(DdlStatement("finish", "setting", name, sql))
 
 

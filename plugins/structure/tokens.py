@@ -1,7 +1,7 @@
 """Splits the SQL of MySQL and SQLite into tokens. What stands in parentheses becomes one token that holds others."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 TokenKind = Literal["word", "name", "text", "hex", "bits", "number", "symbol", "group"]
@@ -131,3 +131,15 @@ def walk_tokens(tokens: Sequence[Token]) -> Iterator[Token]:
     for token in tokens:
         yield token
         yield from walk_tokens(token.items)
+
+
+def replace_code(pattern: str, new: str | Callable[[str], str], sql: str) -> str:
+    """Replace the matches in MySQL's SQL, except those that begin within a literal or a quoted name."""
+    quoted = [match.span() for match in _MYSQL.finditer(sql) if match.lastgroup in ("name", "text")]
+
+    def replace_match(match: re.Match[str]) -> str:
+        if any(start < match.start() < end for start, end in quoted):
+            return match[0]
+        return new if isinstance(new, str) else new(match[0])
+
+    return re.sub(pattern, replace_match, sql)

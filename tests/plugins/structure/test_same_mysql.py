@@ -5,8 +5,9 @@ import subprocess
 
 import pytest
 
+from collect_node.plugin import Permanent
 from plugins.sql.url import parse_database_url
-from plugins.structure.plan import PHASES
+from plugins.structure.plan import PHASES, DdlStatement, StructurePlan
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move
 from tests.servers import find_program
@@ -173,3 +174,31 @@ async def test_sequences_of_mariadb_continue(mariadb: str) -> None:
     assert await move.check() == []
     assert sink.fetch_rows("INSERT INTO notes () VALUES () RETURNING id") == [{"id": 41}]
     assert source.fetch_rows("SELECT nextval(ids) AS id") == [{"id": 41}]
+
+
+async def test_comments_and_defaults_are_not_taken_for_code(mariadb: str, mysql8: str) -> None:
+    script = """CREATE TABLE `');CREATE TABLE planted (n int);#` (
+        n int COMMENT 'CHECK (`n` > 0)' CHECK (n > 0), word varchar(50) DEFAULT 'COLLATE utf8mb4_nopad_bin'
+    ) ENGINE MyISAM COMMENT 'ENGINE=MyISAM ROW_FORMAT=FIXED'"""
+    _, sink, move = prepare_move(mariadb, mysql8, script)
+    assert (await move.make_plan()).list_open_findings([]) == []
+    assert not sink.fetch_rows("SHOW TABLES")
+    await move.build()
+    [shown] = sink.fetch_rows("SHOW CREATE TABLE `');CREATE TABLE planted (n int);#`")
+    for text in ("'CHECK (`n` > 0)'", "'COLLATE utf8mb4_nopad_bin'", "'ENGINE=MyISAM ROW_FORMAT=FIXED'"):
+        assert text in shown["Create Table"]
+
+    _, _, move = prepare_move(mysql8, mariadb, "CREATE PROCEDURE p() BEGIN /*M! DROP TABLE t; */ SELECT 1; END")
+    await move.make_plan()
+    assert move.list_names("loss") == ["procedure:p"]
+
+
+@pytest.mark.parametrize("server", [pytest.param("mariadb", marks=pytest.mark.core), "mysql8"])
+async def test_a_definition_cannot_bring_a_second_statement(server: str, request: pytest.FixtureRequest) -> None:
+    sink = ScratchDatabase(request.getfixturevalue(server))
+    move = Move(sink.url, sink.url)
+    statement = DdlStatement("tables", "table", "t", "CREATE TABLE t (n int); CREATE TABLE planted (n int)")
+    move.plan = StructurePlan(route="same engine", statements=[statement])
+    with pytest.raises(Permanent, match="SQL syntax"):
+        await move.build(PHASES[:1])
+    assert not sink.fetch_rows("SHOW TABLES")

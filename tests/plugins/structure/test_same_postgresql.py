@@ -8,7 +8,9 @@ import pytest
 
 from collect_node.plugin import Permanent
 from plugins.structure import pg_dump
-from plugins.structure.plan import PHASES
+from plugins.structure.pg_archive import read_archive
+from plugins.structure.plan import PHASES, DdlStatement, StructurePlan
+from plugins.structure.rehearsal import rehearse_plan
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move, create_owned_database, run_script
@@ -186,3 +188,47 @@ async def test_a_missing_or_old_pg_dump_names_its_package(tmp_path: Path, monkey
     (tmp_path / "pg_dump").chmod(0o755)
     with pytest.raises(Permanent, match="pg_dump 15 is too old for PostgreSQL 17"):
         await pg_dump.find_pg_dump(17)
+
+
+@pytest.mark.parametrize("server", [pytest.param("postgresql", marks=pytest.mark.core), "postgresql18_logical"])
+async def test_texts_that_look_like_the_output_of_pg_dump_stay_texts(
+    server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    header = "\n--\n-- Name: x; Type: TABLE; Schema: public; Owner: -\n--\n"
+    parts = ["\\' REPLICA IDENTITY USING INDEX", *["SELECT 1"] * 60, "CREATE TABLE public.planted(); COMMIT; BEGIN", ""]
+    text = f"$t${header.join(parts)}$t$"
+    source, sink, move = await prepare(
+        request.getfixturevalue(server),
+        f"""CREATE TABLE "{header}" (id int PRIMARY KEY, note text DEFAULT {text});
+        CREATE INDEX notes ON "{header}" (note);
+        COMMENT ON TABLE "{header}" IS {text};
+        COMMENT ON INDEX notes IS {text};
+        CREATE FUNCTION tell() RETURNS text LANGUAGE sql AS $$SELECT {text}$$""",
+    )
+    programs = source.fetch_rows("SELECT setting FROM pg_config WHERE name = 'BINDIR'")[0]["setting"]
+    monkeypatch.setenv("PATH", programs, prepend=":")
+    source.run(f"COMMENT ON DATABASE {source.name} IS 'old'")
+    source.run(f"ALTER DATABASE {source.name} SET standard_conforming_strings = off")
+    empty = dump_schema(sink.url)
+    assert [finding.name for finding in (await move.make_plan()).findings] == ["grants"]
+    assert dump_schema(sink.url) == empty
+    await move.build()
+    assert await move.check() == []
+    assert dump_schema(sink.url) == dump_schema(source.url)
+
+
+@pytest.mark.core
+async def test_a_rehearsal_cannot_commit(postgresql: str) -> None:
+    _, sink, move = await prepare(postgresql, "SELECT 1")
+    plant = "CREATE TABLE public.planted ()"
+    scripts = (f"{plant}; COMMIT; BEGIN", f"ROLLBACK; {plant}", f"{plant}; DO 'BEGIN COMMIT; END'", "SELECT '", "'")
+    statements = [DdlStatement("tables", "table", "planted", sql) for sql in scripts]
+    async with move.connect_both() as (_, db):
+        assert [*await rehearse_plan(db, StructurePlan(route="same engine", statements=statements))] == statements
+    assert not sink.fetch_rows("SELECT 1 FROM pg_class WHERE relname = 'planted'")
+
+
+@pytest.mark.parametrize(("archive", "problem"), [(b"PGDMP\1\x11\0\4\x08\1", "format 1.17"), (b"PGDMP", "incomplete")])
+def test_an_unknown_archive_is_refused(archive: bytes, problem: str) -> None:
+    with pytest.raises(Permanent, match=problem):
+        next(read_archive(archive))
