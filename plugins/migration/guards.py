@@ -40,7 +40,8 @@ async def install_guards(records: RecordTable, tables: Sequence[TablePair]) -> N
             INSERT INTO {writes} VALUES (TG_ARGV[0]);
           END IF;
           RETURN NULL;
-        END $guard$""")
+        END $guard$;
+        REVOKE ALL ON FUNCTION {function}() FROM PUBLIC""")
     quoted = [db.quote_table(*locate_loaded_table(db, table)) for table in tables]
     for (statement,) in await db.fetch_rows(_CREATE_TRIGGERS, function, [table.source for table in tables], quoted):
         await db.execute(statement)

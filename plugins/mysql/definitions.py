@@ -34,16 +34,22 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
     return definitions
 
 
+async def read_grants(db: Database, account: str = "") -> list[str]:
+    """Return the GRANT statements of a quoted account, by default those of the session."""
+    rows = await db.fetch_rows(f"SHOW GRANTS FOR {account}" if account else "SHOW GRANTS")
+    return [_decode_text(grant) for (grant,) in rows]
+
+
 async def read_privileges(db: Database, schema: str | None, *, is_mariadb: bool) -> dict[str, set[str]]:
     """Return the user's privileges on each table of a database. The table "*" has those on the whole database.
 
     It uses SHOW GRANTS: unlike `information_schema`, that includes the privileges of the active roles.
     """
     schema = schema or _decode_text((await db.fetch_rows("SELECT DATABASE()"))[0][0]) or ""
-    grants = [_decode_text(grant) for (grant,) in await db.fetch_rows("SHOW GRANTS")]
+    grants = await read_grants(db)
     # The catalogue of MySQL ignores the wildcards in a role's grants, and SHOW GRANTS does not say whose a grant is.
     has_wildcards = is_mariadb or all(" ON " in grant for grant in grants)
-    return _collect_privileges(grants, schema, has_wildcards=has_wildcards)
+    return collect_privileges(grants, schema, has_wildcards=has_wildcards)
 
 
 async def _find_hidden_kinds(
@@ -59,7 +65,8 @@ async def _find_hidden_kinds(
     return hidden
 
 
-def _collect_privileges(grants: Iterable[str], schema: str, *, has_wildcards: bool) -> dict[str, set[str]]:
+def collect_privileges(grants: Iterable[str], schema: str, *, has_wildcards: bool) -> dict[str, set[str]]:
+    """Do what `read_privileges` does, for the result of `read_grants`."""
     privileges: dict[str, set[str]] = {}
     for verb, listed, database, table in (match.groups() for match in map(_GRANT.match, grants) if match):
         pattern = _unquote_name(database)

@@ -1148,7 +1148,8 @@ def _decode_definition(value: Any) -> Any:
 
     if not isinstance(value, bytes):
         return value
-    return re.sub(rb"(?s)DEFAULT '((?:[^'\\]|''|\\.)*)'", spell_bytes, value).decode(errors="replace")
+    default_or_quoted = rb"(?s)DEFAULT '((?:[^'\\]|''|\\.)*)'|'(?:[^'\\]|\\.)*'|`[^`]*`"
+    return re.sub(default_or_quoted, spell_bytes, value).decode(errors="replace")
 
 
 def _get_error_number(error: BaseException | None) -> int:

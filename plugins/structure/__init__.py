@@ -20,6 +20,9 @@
     source_tables    chooses its types
     expressions      translates its defaults, checks and other expressions
 
+    postgresql_rights  keeps revocations, and finds the objects and default privileges that would add rights
+    mysql_rights       finds the objects whose new definer has more rights
+
     parsing          parses CREATE TABLE of MySQL and SQLite, from the `tokens` of their SQL
     emoji            finds the characters that MySQL shows as "?" in a definition
     programs         reads their views, triggers, routines and events

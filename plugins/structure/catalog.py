@@ -1,8 +1,10 @@
 """Lists the tables, views, constraints, indexes and triggers of a database, and whether each is in force."""
 # ruff: noqa: S608 -- the statements are constants
 
+from collections.abc import Sequence
+
 from plugins.postgresql.dialect import Postgresql
-from plugins.sql.database import Database
+from plugins.sql.database import Database, Row
 from plugins.structure.inventory import is_own_table
 from plugins.structure.plan import CatalogEntry
 
@@ -13,9 +15,7 @@ async def read_catalog(db: Database) -> list[CatalogEntry]:
     A table or view is an entry without a `name`. What a partition has from its parent is not listed.
     """
     if isinstance(db, Postgresql):
-        async with db.transaction(read_only=True):
-            await db.execute("SET LOCAL search_path = ''; SET LOCAL jit = off")
-            rows = await db.fetch_rows(_POSTGRESQL)
+        rows = await fetch_qualified_rows(db, _POSTGRESQL)
         return [CatalogEntry(kind, db.qualify_table(schema, table), *rest) for kind, schema, table, *rest in rows]
     entries = []
     for statement in _MYSQL:
@@ -23,6 +23,13 @@ async def read_catalog(db: Database) -> list[CatalogEntry]:
             kind, table, name = (value.decode() if isinstance(value, bytes) else value for value in row)
             entries += [] if is_own_table(table) else [CatalogEntry(kind, table, name)]
     return entries
+
+
+async def fetch_qualified_rows(db: Database, statement: str, *values: object) -> Sequence[Row]:
+    """Query PostgreSQL's catalogue without a search path: names get their schemas, and no user's function is called."""
+    async with db.transaction(read_only=True):
+        await db.execute("SET LOCAL search_path = ''; SET LOCAL jit = off")
+        return await db.fetch_rows(statement, *values)
 
 
 _POSTGRESQL = """

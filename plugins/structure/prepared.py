@@ -13,6 +13,7 @@ from plugins.sql.database import PLACEHOLDER, Database, TableSchema
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, choose_schema, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, SequencePair, StructurePlan, TablePair
+from plugins.structure.postgresql_rights import find_default_privileges
 from plugins.structure.row_checks import Reference, check_values, find_orphans
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
@@ -53,6 +54,8 @@ async def plan_prepared(
     if isinstance(sink, Postgresql):
         await _check_foreign_keys(source, sink, inventory, plan)
         await _refresh_views(sink, plan)
+        staging_schemas = {sink.locate_table(choose_schema(sink), name)[0] for name in loaded}
+        plan.findings += await find_default_privileges(sink, sink, staging_schemas, only_tables=True)
         for (name,) in await sink.fetch_rows(_FOREIGN_OWNED, [quote_table(sink, name) for name in sorted(loaded)]):
             message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
             remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"

@@ -71,6 +71,7 @@ def withdraw_statements(plan: StructurePlan, refused: Mapping[DdlStatement, Perm
     for statement, error in refused.items():
         is_part = statement.table in relations and statement.table != statement.subject
         is_moot = statement.kind in ("comment", "sequence-owned-by") and get_sqlstate(error) in _UNDEFINED
+        is_moot |= statement.kind == "revocation" and ("extension", statement.subject) in withdrawn
         if not (is_part or is_moot or get_sqlstate(error) == SCHEMA_EXISTS):
             plan.findings.append(_report_refusal(statement, error))
     plan.statements = [

@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.mysql.definitions import read_privileges
+from plugins.mysql.definitions import read_grants, read_privileges
 from plugins.mysql.dialect import SNAPSHOT_ENGINES, Mysql
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory
+from plugins.structure.mysql_rights import find_changed_definers
 from plugins.structure.parsing import ParsedTable, parse_table
 from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, SequencePair, StructurePlan
 from plugins.structure.programs import Program, find_hidden_objects, read_programs
@@ -59,6 +60,7 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
         if entry.table not in inventory.left_out and not lost & {(entry.kind, entry.subject), (entry.kind, entry.name)}
     ]
     plan.findings += await find_hidden_objects(source, inventory)
+    plan.findings += await find_changed_definers(source, sink, plan)
     plan.findings += await _check_privileges(sink, {statement.kind for statement in plan.statements})
     message = "grants are not copied, and the sink's user becomes the definer of views, routines and triggers"
     plan.findings.append(Finding("note", "grants", "", message, "grant other users what they need"))
@@ -282,7 +284,7 @@ async def _check_privileges(sink: Mysql, kinds: set[str]) -> list[Finding]:
         remedy = f"grant {', '.join(lacking)} on the database to the sink's user"
         findings.append(Finding("obstacle", "privileges", "", "the sink's user may not create everything", remedy))
     [[is_restricted]] = await sink.fetch_rows("SELECT @@log_bin AND NOT @@log_bin_trust_function_creators")
-    grants = [str(grant) for (grant,) in await sink.fetch_rows("SHOW GRANTS")]
+    grants = await read_grants(sink)
     is_super = any(re.search(r"\b(SUPER|ALL PRIVILEGES)\b.* ON \*\.\* ", grant) for grant in grants)
     if is_restricted and not is_super and kinds & {"trigger", "function"}:
         message = "the sink has a binary log, and so lets only a superuser create triggers and functions"

@@ -14,6 +14,7 @@ from plugins.structure.inventory import Inventory, quote_table
 from plugins.structure.pg_archive import DumpEntry
 from plugins.structure.pg_dump import dump_objects
 from plugins.structure.plan import DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.postgresql_rights import find_changed_owners, find_default_privileges, keep_revocations
 from plugins.structure.quoting import quote_text
 from plugins.structure.rehearsal import rehearse_plan, withdraw_statements
 
@@ -56,6 +57,10 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
         remedy = ", or ".join(filter(None, (remedy, "create the application's tables in the sink yourself")))
         plan.findings.append(Finding("obstacle", "pg-dump", "", problem, remedy))
         return plan
+    entries, notes = await keep_revocations(source, sink, entries)
+    plan.findings += notes
+    plan.findings += await find_changed_owners(source, sink, entries)
+    plan.findings += await find_default_privileges(source, sink, {entry.schema for entry in entries})
     for entry in entries:
         if entry.type == "USER MAPPING":  # it may hold a password
             message = "a user mapping is not copied"
@@ -158,7 +163,7 @@ def report_unreadable_sequence(subject: str, quoted: str) -> Finding:
 async def _find_omissions(source: Database, sink: Database) -> list[Finding]:
     [[has_large_objects, publications, settings, locale]] = await source.fetch_rows(_DATABASE)
     [[*_, sink_locale]] = await sink.fetch_rows(_DATABASE)
-    message = "owners and grants are not copied, so the sink's user owns everything"
+    message = "owners, grants and default privileges are not copied, so the sink's user owns everything"
     findings = [Finding("note", "grants", "", message, "grant other roles what they need")]
     if has_large_objects:
         remedy = "copy them with `pg_dump --data-only --blobs --exclude-table='*.*'` while the application is stopped"

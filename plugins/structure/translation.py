@@ -16,6 +16,7 @@ from plugins.structure.expressions import ExpressionTranslator, Term, classify_t
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import IndexPart, ParsedCheck, ParsedIndex
 from plugins.structure.plan import LEAVE_OUT, CatalogEntry, DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.postgresql_rights import find_default_privileges
 from plugins.structure.programs import find_hidden_objects, read_programs
 from plugins.structure.quoting import quote_name, quote_text
 from plugins.structure.rehearsal import explain_refusal, rehearse_plan, withdraw_statements
@@ -52,6 +53,7 @@ async def plan_translation(source: Database, sink: Database, inventory: Inventor
     plan.sequences = [pair for subject, pair in writer.sequences.items() if subject in created]
     plan.tables = [inventory.pair_table(name, writer.qualify(name)) for name in tables.tables]
     plan.findings += [*tables.findings, *writer.list_notes(tables)]
+    plan.findings += await find_default_privileges(source, sink, [schema], only_tables=True)
     for program in await read_programs(source, inventory):
         message = f"{program.kind}s are not translated"
         plan.findings.append(Finding("loss", program.kind, program.name, message, _REWRITE, program.sql))

@@ -14,7 +14,8 @@ from tests.servers import find_program
 
 APPLICATION = r"""
 CREATE TABLE shops (
-  id bigint unsigned AUTO_INCREMENT PRIMARY KEY, name varchar(20) DEFAULT 'a,\n(b' COMMENT 'KEY `x`', about text,
+  id bigint unsigned AUTO_INCREMENT PRIMARY KEY, name varchar(20) DEFAULT 'a,\n(b' COMMENT 'KEY `x`',
+  about text COMMENT 'no DEFAULT ',
   magic varbinary(4) DEFAULT 0xff00fe, opened datetime NOT NULL DEFAULT '0000-00-00 00:00:00',
   UNIQUE (name), KEY by_about (about(9)), KEY by_day (opened DESC), FULLTEXT KEY words (about)
 ) COLLATE utf8mb4_unicode_ci;

@@ -203,7 +203,7 @@ async def test_texts_that_look_like_the_output_of_pg_dump_stay_texts(
         CREATE INDEX notes ON "{header}" (note);
         COMMENT ON TABLE "{header}" IS {text};
         COMMENT ON INDEX notes IS {text};
-        CREATE FUNCTION tell() RETURNS text LANGUAGE sql AS $$SELECT {text}$$""",
+        CREATE FUNCTION tell() RETURNS text LANGUAGE sql AS $$SELECT {text} $$""",
     )
     programs = source.fetch_rows("SELECT setting FROM pg_config WHERE name = 'BINDIR'")[0]["setting"]
     monkeypatch.setenv("PATH", programs, prepend=":")
