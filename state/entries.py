@@ -92,6 +92,7 @@ class TaskGroup:
     name: str | None = None
     origin: str = ""
     roots: dict[str, str] = field(default_factory=dict)
+    checkpoint_key: str = ""
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
@@ -132,6 +133,7 @@ class TaskGroup:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)
+        self.checkpoint_key = max(self.checkpoint_key, part.checkpoint_key)
         self.present.update(range(part.start, part.start + len(part.specs)))
         known = self.parts.get(part.start)
         if known is None or location[:3] <= known[:3]:

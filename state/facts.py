@@ -67,6 +67,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     content: hash of all specs of the submit, to notice a reused key with other specs.
     origin: the node that accepted the submit.
     roots: name -> fingerprint, for that node's unshared roots that the specs use.
+    checkpoint_key: encrypts the checkpoints in the sinks. It is stored here, so that a backup and a move keep it.
     """
 
     tenant: str
@@ -79,6 +80,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     content: str = ""
     name: str | None = None
     roots: dict[str, str] = {}
+    checkpoint_key: str = ""
 
 
 class OutcomeGroup(Fact, frozen=True, array_like=True):

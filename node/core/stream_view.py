@@ -12,6 +12,7 @@ from node.core.plan_view import describe_stream_plan
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.task_view import TaskReader, totals_to_records
+from node.spec.masks import conceal_cursor
 from state import merge
 from state.facts import StreamPlan, Totals, make_publish_key, split_shard_key
 
@@ -49,6 +50,8 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
             shards[split_shard_key(shard.key)[0]][shard.key] = state, status
         letters = Counter(split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(reader.facts))
         rows = [_describe_stream_run(stream, shards[stream.name], letters[stream.name]) for stream in plan.streams]
+        for row in rows:
+            row.cursor = conceal_cursor(reader.effective.spec, row.name, row.cursor)
         if not rows[0].name:
             rows[0].cursor = reader.compute_coverage().cursor
             rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"

@@ -43,8 +43,10 @@ from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.status_view import choose_task_status
+from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
+from node.spec.masks import conceal_cursor, conceal_position
 from node.spec.streams import list_all_transforms
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
@@ -470,9 +472,11 @@ class TaskReader:
                       position=None, records=bulk_run.records, error=None)
             ][page]  # fmt: skip
         shards = []
+        spec = self.effective.spec
+        conceal = functools.partial(conceal_position, spec)
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
             known = status or _NOT_STARTED
-            low, high = plan.covers if plan.covers is not None else (plan.start, plan.end)
+            low, high = plan.covers if plan.covers is not None else (conceal(plan.start), conceal(plan.end))
             shard = Shard(
                 id=plan.key,
                 run=run,
@@ -482,7 +486,7 @@ class TaskReader:
                 attempt=known.attempt,
                 from_=low,
                 to=high,
-                position=known.position,
+                position=known.position if is_companion(spec) else conceal(known.position),  # that is its result
                 records=totals_to_records(known.totals),
                 error=known.error or None,
                 seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent, strict=False)},
@@ -499,6 +503,7 @@ class TaskReader:
         wanted = [section.from_, section.to] if section is not None else None
         missing = ranges.find_gaps([(wanted[0], wanted[1])], covered, ordering.to_sort_key) if wanted else []
         selection = section or spec.incremental
+        cursor = ordering.unwrap_cursor(find_cursor(self.live_task, self.effective.generation))
         return Coverage(
             task=str(self.id),
             field=selection.field if selection else None,
@@ -506,7 +511,7 @@ class TaskReader:
             covered=[list(part) for part in ranges.merge_ranges(covered, ordering.to_sort_key)],
             gaps=[list(part) for part in missing],
             overlaps=[list(part) for part in ranges.find_overlaps(covered, ordering.to_sort_key)],
-            cursor=ordering.unwrap_cursor(find_cursor(self.live_task, self.effective.generation)),
+            cursor=conceal_cursor(spec, "", cursor),
         )
 
     def list_errors(self) -> list[ErrorEntry]:

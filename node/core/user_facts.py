@@ -29,13 +29,14 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """The node that accepts a submit: its id, its writer, and the fingerprints of the roots that the specs use.
 
-    `protocol`: the protocol that the mesh speaks.
+    `checkpoint_key`: see `SubmitPart`.
     """
 
     node: str
     writer: Writer
     roots: Mapping[str, str] = {}
     slots: int = SLOTS
+    checkpoint_key: str = ""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +87,7 @@ def build_submit_facts(
             content=submission.content,
             name=submission.name,
             roots=dict(origin.roots),
+            checkpoint_key=origin.checkpoint_key,
         )
         facts.append((submission.batch, model.make_fact_key("b", submission.batch, start, origin.writer), part))
         start += len(specs)

@@ -261,6 +261,7 @@ class NodeHealth:
             zone=node.zone,
             holds=sorted({get_region(slot) for slot, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
             bindings=self._secrets.list_host_bindings(),
+            decrypts_checkpoints=True,
             root_errors=self.root_errors,
         )
 

@@ -15,7 +15,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     problems     collects the errors of a task; finds the fields in which two specs differ
     effective    decodes stored specs; says where a run starts
     edits        applies later changes to a spec, and merges concurrent ones
-    masks        keeps the masks and dropped fields of an edit that lost a conflict; lists the secrets of masks
+    masks        conceals positions and cursors; keeps the masks of an edit that lost a conflict; lists their secrets
     sinks        splits a task with `sinks` into several; says where a sink writes
     streams      decides how each stream is collected, and narrows a spec to one stream
     stream_rules checks `[streams]`, `combine_streams` and the use of `{stream}`

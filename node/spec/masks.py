@@ -1,5 +1,8 @@
-"""Carries the masks and dropped fields of an edit that lost a conflict over to the transforms that won.
+"""Tells from a spec which fields it masks or drops, without loading a plugin.
 
+Positions and cursors come from before the transforms, so the API conceals those that may hold a hidden value.
+
+The masks and dropped fields of an edit that lost a conflict are carried over to the transforms that won.
 They are added as further steps at the end, so the steps of the winner see the records that they were written for.
 A name that does not bind there stops the table, as any other name does.
 
@@ -13,8 +16,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.functions import get_function_name
+from node.spec.streams import choose_cursor_field, list_all_transforms, merge_stream_rules
+from state.facts import HIDDEN_VALUE
 
 DROP = "drop"
 _WORD = re.compile(r'"[^"]+"|\w+')
@@ -71,6 +76,42 @@ class _Protections:
 
     def get_final_name(self, name: str) -> str:
         return self.renamed.get(name, name)
+
+
+def hides_values(spec: TaskSpec) -> bool:
+    return any(map(_is_hiding_step, list_all_transforms(spec)))
+
+
+def hides_cursor(spec: TaskSpec, stream: str) -> bool:
+    """Check whether the cursor of a stream may hold a hidden value. Without a cursor field it is a position."""
+    rule = merge_stream_rules(spec, stream)
+    name = choose_cursor_field(spec, rule)
+    if not name:
+        return hides_values(spec)
+    steps = [*spec.transform, *rule.transform] if stream else list_all_transforms(spec)
+    steps = [step for step in steps if not stream or step.get("stream", "") in ("", stream)]
+    for index, step in enumerate(steps):
+        if step["plugin"] not in ("fields", "schema") or "." in name:  # its later name is unknown
+            return any(map(_is_hiding_step, steps[index:]))
+        if name in (*step.get("mask", ()), *step.get("drop", ())) or name not in (step.get("keep") or [name]):
+            return True
+        name = step.get("rename", {}).get(name, name)
+    return False
+
+
+def conceal_position(spec: TaskSpec, position: Any) -> Any:
+    """Return a position as it is shown. Only the source knows which fields it has."""
+    return HIDDEN_VALUE if position is not None and hides_values(spec) else position
+
+
+def conceal_cursor(spec: TaskSpec, stream: str, cursor: Any) -> Any:
+    """Return a cursor as it is shown."""
+    return HIDDEN_VALUE if cursor is not None and hides_cursor(spec, stream) else cursor
+
+
+def _is_hiding_step(step: PluginTable) -> bool:
+    """A transform of another package may hide any field."""
+    return step["plugin"] not in ("fields", "schema", "python") or any(map(step.get, ("mask", "drop", "keep", "masks")))
 
 
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[PluginTable]) -> list[PluginTable]:

@@ -162,6 +162,7 @@ class Copier:
             self.result.warnings.append(UNPRINTED_WARNING)
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         self._shown_warnings = self._list_shown_warnings()
+        await self._node.add_checkpoint_key()
         await self._prepare_run()
         self._has_begun = True
         if self._job.adds_records:  # the history of the last call is out of date, even if this one is killed

@@ -7,7 +7,7 @@ itself, and starts those services only when a plugin asks for a cache, a setting
 import asyncio
 import sys
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, cast
 
@@ -217,14 +217,29 @@ class PrivateNode(LocalNode):
                 await check(task.tenant, [task.data])
         self.health.require_disk_room()
         roots = TaskRoots(self.core, self._registry, self.health).find_used_roots([task])
+        await self._write_submit(self._submission, roots, self._store.read_creation_time(task.tenant))
+
+    async def add_checkpoint_key(self) -> None:
+        """Give a key to a task of version 3.0.0. Its Idempotency-Key follows from the command, so it is no secret."""
+        if (reader := self.find_task()) is None or reader.group.checkpoint_key:
+            return
+        self.load_ledger()  # it may be archived
+        group = reader.group
+        submission = replace(self._submission, specs=[reader.raw_spec], content=group.content)
+        await self._write_submit(submission, group.roots, group.created_ms)
+
+    async def _write_submit(self, submission: user_facts.Submission, roots: Mapping[str, str], created_ms: int) -> None:
         origin = user_facts.SubmitOrigin(
-            node=self.me, writer=self.core.writer, roots=roots, slots=self.core.config.slots
+            node=self.me,
+            writer=self.core.writer,
+            roots=roots,
+            slots=self.core.config.slots,
+            checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch),
         )
-        now_ms = self._store.read_creation_time(task.tenant)
         facts = user_facts.build_submit_facts(
-            self._submission, origin, tenant=task.tenant, key=self._key, now_ms=now_ms
+            submission, origin, tenant=self._task.tenant, key=self._key, now_ms=created_ms
         )
-        await self._store.write_facts(self._submission.slot, facts, durability=1)
+        await self._store.write_facts(submission.slot, facts, durability=1)
 
     async def write_commands(self, commands: Sequence[Command]) -> None:
         """Store the commands together, so that a crash leaves all of them or none. Raises Refused."""

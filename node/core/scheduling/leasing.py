@@ -25,6 +25,7 @@ from node.spec import effective
 from sharding.ids import TaskId, format_task_ids, parse_task_id
 from sharding.ownership import Token
 from sharding.placement import choose_node
+from state.entries import TaskGroup
 from state.facts import FIRST_RUN
 from state.merge import RunRequest
 from state.replication.messages import Send
@@ -406,6 +407,7 @@ class Leasing:
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
+            checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]),
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
@@ -445,7 +447,15 @@ class Leasing:
         shard.rate = None if shard is run.step else task.get_rate_share()
         nodes = len(self.scheduler.ownership.get_live_nodes())
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
+        job = msgspec.structs.replace(job, checkpoint_key=self._choose_checkpoint_key(task.group))
         self._send_jobs(node, [self._route_job(job, task.needs, node)])
+
+    def _choose_checkpoint_key(self, group: TaskGroup) -> str:
+        """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
+        live = self.scheduler.ownership.get_live_nodes()
+        if any(not facts.decrypts_checkpoints and node in live for node, facts in self.node_facts.items()):
+            return ""  # that node may have to continue the shard
+        return group.checkpoint_key or group.key
 
     def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId) -> Job:
         sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}")

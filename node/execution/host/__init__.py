@@ -2,7 +2,8 @@
 
     loop               shares the event loop between jobs; interrupts jobs that must stop early
     binding            binds the names in a task to the fields of its source; holds back new tables and columns
-    letter_masks       removes hidden values from the reason of a dead letter
+    letter_masks       removes hidden values from the reason of a dead letter, and from other messages
+    checkpoints        encrypts what a sink stores of positions and cursors, if the task hides a field
     records            reads single values and first records of batches in any form
     dead_letters       collects rejected records and fails a shard that has too many; replays them
     plugins            creates and initializes the plugins that a task names

@@ -1,15 +1,17 @@
-"""Removes the values of hidden fields from the reason of a dead letter, which also appears in errors and logs."""
+"""Removes the values of hidden fields from the reason of a dead letter, and from errors, warnings and logs."""
 
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from collect_node.plugin.exact_json import to_text
+from plugins.masking import mask_text
 from state.facts import HIDDEN_VALUE, WHOLE_RECORD
 
 MIN_UNQUOTED_LENGTH = 3
 """Characters. A shorter value occurs by chance in the words and numbers of a reason."""
 _QUOTED = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
+_REQUEST = re.compile(r"(https?://[^/\s]+)/\S*[^\s:;,.]")
 
 
 def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
@@ -28,6 +30,22 @@ def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
         if len(value) >= MIN_UNQUOTED_LENGTH:
             reason = reason.replace(value, HIDDEN_VALUE)
     return reason
+
+
+def mask_message(text: str, cursors: frozenset[str], source: str) -> str:
+    """Return a message without hidden cursors, and without the paths of URLs, which may hold a field of a record.
+
+    `source`: the options of the source as text. A URL that they have stays, and so does one of another server.
+    """
+
+    def mask_path(url: re.Match[str]) -> str:
+        return f"{url[1]}/{HIDDEN_VALUE}" if url[1] in source and url[0] not in source else url[0]
+
+    return mask_text(_REQUEST.sub(mask_path, text), cursors)
+
+
+def list_cursor_texts(cursors: Sequence[Any]) -> list[str]:
+    return [text for text in _iter_texts(cursors) if len(text) >= MIN_UNQUOTED_LENGTH]
 
 
 def _iter_texts(value: Any) -> Iterator[str]:

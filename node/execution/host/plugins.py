@@ -57,8 +57,10 @@ from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
+from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.grants import Grant, Grants
+from node.execution.host.letter_masks import list_cursor_texts, mask_message
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_calls import (
     AlertEnd,
@@ -81,6 +83,7 @@ from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import deletes_rows, get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
+from node.spec.masks import hides_cursor, hides_values
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.streams import (
     bind_transform,
@@ -250,6 +253,9 @@ class JobPlugins:
         self.stream_name = job.stream.name if job.stream else ""
         """The one of several streams to which the job is narrowed."""
         self.stream = self.stream_name or str(self.spec.source.get("stream", ""))
+        self._hidden_cursors: set[str] = set()
+        if job.since and job.since.field and hides_cursor(self._task_spec, self.stream_name):
+            self._hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
 
     drain_job: Callable[[], None] = staticmethod(lambda: None)
     """Makes the job commit and stop. Set only for a shard with a remote sink."""
@@ -258,6 +264,7 @@ class JobPlugins:
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host)
         plugins.secret_values = self.secret_values
+        self._hidden_cursors |= plugins._hidden_cursors
         plugins.drain_job = self.drain_job
         plugins._first_connections = self._first_connections
         plugins._first_secrets = self._first_secrets
@@ -276,6 +283,22 @@ class JobPlugins:
             command = self.format_run_command("--accept-new")
             self._binder = NameBinder(self.job, self._task_spec, self.registry, self.warn, command)
         return self._binder
+
+    @functools.cached_property
+    def checkpoints(self) -> CheckpointCipher:
+        """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
+        key = self.job.checkpoint_key
+        return CheckpointCipher(
+            key=key,
+            encrypts=bool(key) and self.binder.hides and not self.writes_to_buffer,
+            refresh_command=self.format_run_command("--full-refresh", self.stream_name),
+        )
+
+    def hide_values(self, text: str) -> str:
+        """Remove from a message what a source may quote of the fields that the task hides."""
+        if not hides_values(self._task_spec):
+            return text
+        return mask_message(text, frozenset(self._hidden_cursors), str(self.spec.source))
 
     async def raise_held_alerts(self) -> None:
         """Alert about the tables and columns that were held back since the last call."""
@@ -671,7 +694,7 @@ class JobPlugins:
         return notices
 
     def _mask_notice(self, text: str) -> str:
-        return replace_surrogates(mask_secrets(text, self.secret_values))[:MAX_NOTICE_LENGTH]
+        return replace_surrogates(mask_secrets(self.hide_values(text), self.secret_values))[:MAX_NOTICE_LENGTH]
 
     def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
         """Build the summary of the run that this sink is to publish."""
@@ -736,7 +759,7 @@ class JobPlugins:
             generation=job.generation,
             key=self.name_site_key(key) if (key := table.get("key", ())) and self.writes_to_buffer else key,
             mode=table.get("mode") or self._choose_default_mode(index),
-            resume=job.resume,
+            resume=self.checkpoints.encrypt(job.resume),
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
             reports_deletes=self.registry.get_source(self.source).compares_runs,
@@ -973,7 +996,7 @@ class JobPlugins:
 
     async def _send_alert(self, text: str, end: AlertEnd, *, critical: bool = False) -> None:
         if self._host.ask is not None:
-            masked = replace_surrogates(mask_secrets(text, self.secret_values))
+            masked = replace_surrogates(mask_secrets(self.hide_values(text), self.secret_values))
             if end != "now":
                 self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
             await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical, end))
@@ -987,4 +1010,5 @@ class JobPlugins:
             values = {part for value in secrets for part in (value, *value.splitlines()) if part}
             event = mask_record(event, values)
             fields = mask_record(fields, values)
-        self._host.log(event, plugin=plugin, task=self.key.task, **fields)
+        fields = {name: self.hide_values(value) if isinstance(value, str) else value for name, value in fields.items()}
+        self._host.log(self.hide_values(event), plugin=plugin, task=self.key.task, **fields)

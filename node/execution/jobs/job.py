@@ -203,7 +203,9 @@ class JobRun:
         job = DiffJob(
             self.plugins,
             self._emit,
-            lambda error, step: classify_error(error, step, self.plugins.secret_values).message,
+            lambda error, step: self.plugins.hide_values(
+                classify_error(error, step, self.plugins.secret_values).message
+            ),
         )
         try:
             return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
@@ -372,7 +374,9 @@ class JobRun:
         """Check the related streams as their own jobs do. One that fails is left out, and its own job reports why."""
         runs = {}
         for job in self.job.related:
-            routed = msgspec.structs.replace(job, policy=self.job.policy, sink_nodes=self.job.sink_nodes)
+            routed = msgspec.structs.replace(
+                job, policy=self.job.policy, sink_nodes=self.job.sink_nodes, checkpoint_key=self.job.checkpoint_key
+            )
             plugins = self.plugins.derive_plugins(routed)
             counts = _add_job_counts(job, JobCounts(written=job.records))
             with contextlib.suppress(Permanent, ShardsLost):
@@ -458,17 +462,18 @@ def _describe_result(result: object) -> dict[str, Any]:
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
     fault = classify_error(error, step, plugins.secret_values)
+    message = plugins.hide_values(fault.message)
     key = plugins.key
     if not fault.expected:
         where = locate_error(error)
-        host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=fault.message, where=where)
+        host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where)
     is_renewed = fault.code in _LOGIN_CODES and plugins.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
     is_outdated = fault.code == "credentials" and plugins.has_outdated_credentials()
     return {
         "state": "failed",
         "code": "secret-command" if is_renewed else fault.code,
-        "error": fault.message,
+        "error": message,
         "retryable": fault.retryable or is_renewed or is_outdated,
         "after": fault.after,
         "give_up_after": fault.give_up_after,

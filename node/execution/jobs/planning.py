@@ -320,10 +320,10 @@ async def agree_on_plan(plugins: JobPlugins, index: int, sink: Sink, plan: Fixed
     stored = (await sink.open(plugins.build_sink_context(index, shard="plan"))).position
     if stored is None:
         try:
-            await sink.commit(None, Checkpoint(msgspec.to_builtins(plan)))
+            await sink.commit(None, Checkpoint(plugins.checkpoints.encrypt(msgspec.to_builtins(plan))))
         except PositionMoved as moved:
             stored = moved.position
-    return plan if stored is None else msgspec.convert(stored, FixedPlan)
+    return plan if stored is None else msgspec.convert(plugins.checkpoints.decrypt(stored), FixedPlan)
 
 
 def order_by_references(

@@ -179,7 +179,7 @@ class SmallStreamCopier:
                         runs[run] = name
             for run, stored in (await sink_class.commit_small_runs([*runs])).items():
                 name = runs[run]
-                plan = msgspec.convert(stored, FixedPlan | None)
+                plan = msgspec.convert(self._streams[name].checkpoints.decrypt(stored), FixedPlan | None)
                 if plan is not None and is_copied(plan):
                     self.plans[name] = plan
                     self._rows += len(group[name].batch.records)
@@ -194,11 +194,13 @@ class SmallStreamCopier:
             sink=await plugins.create_sink(0),
             context=plugins.build_sink_context(0, shard=stream.shard.key),
             summary=plugins.build_summary(0, (stream.shard.key,), len(batch.records)),
-            batch=batch,
+            batch=plugins.checkpoints.encrypt_batch(batch),
             needs_fingerprint=plugins.job.fingerprints and not plugins.spec.steps,
             accepts_history=functools.partial(accepts_history, plugins),
             build_identity=functools.partial(encode_published_identity, plugins, 0),
-            build_plan=lambda: msgspec.to_builtins(_build_plan(plugins, stream, len(batch.records))),
+            build_plan=lambda: plugins.checkpoints.encrypt(
+                msgspec.to_builtins(_build_plan(plugins, stream, len(batch.records)))
+            ),
         )
 
     def _record_profile(self, name: str, stream: SmallStream) -> None:

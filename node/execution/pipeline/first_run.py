@@ -139,7 +139,7 @@ class DeferredSinks(ShardSinks):
     async def _offer_run(self, held: list[tuple[Batch, DeadLetters]], position: Position) -> bool:
         plugins = self._plugins
         sink = self._sinks[0]
-        batches = [batch for batch, _ in held]
+        batches = [sink.cipher.encrypt_batch(batch) for batch, _ in held]
         assert plugins.job.past is not None
         if not sink.plugin.typed:
             changed: list[str] = []
@@ -152,8 +152,8 @@ class DeferredSinks(ShardSinks):
             context=plugins.build_sink_context(0),
             identity=identity,
             batches=batches,
-            position=position,
-            plan=self._plan,
+            position=sink.cipher.encrypt(position),
+            plan=sink.cipher.encrypt(self._plan),
         )
         return await require_capability(sink.plugin, CommitsFirstRun).commit_first_run(run)
 

@@ -60,6 +60,7 @@ from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.sink_check import explain_lost_commits, read_hashed_history
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
+from node.spec.masks import conceal_position
 from plugins.changes.stops import StopsTables, TableStops
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
@@ -417,21 +418,25 @@ class Pipeline:
     def _record_stage_time(self, stage: str) -> None:
         self.progress.record_stage_time(stage, self._now())
 
+    def _quote_position(self, position: Position) -> str:
+        return repr(conceal_position(self._plugins.spec, position))
+
     def _check_batch_continuity(self, batch: Batch) -> None:
         if self._at_first_batch and batch.records and batch.start is None and self._read_to is not None:
             raise Permanent(
-                f"faulty plugin: it starts over instead of continuing after {self._read_to!r}, so records would be "
-                "stored twice; use context.resume, or subclass RecordSource",
+                f"faulty plugin: it starts over instead of continuing after {self._quote_position(self._read_to)}, "
+                "so records would be stored twice; use context.resume, or subclass RecordSource",
                 code="plugin",
             )
         if not self._at_first_batch and not is_same_position(batch.start, self._read_to):
             raise Permanent(
-                f"faulty plugin: a batch starts at {batch.start!r}, but the batch before it ended at {self._read_to!r}",
+                f"faulty plugin: a batch starts at {self._quote_position(batch.start)}, "
+                f"but the batch before it ended at {self._quote_position(self._read_to)}",
                 code="plugin",
             )
         if (batch.records or batch.rejected) and is_same_position(batch.end, self._read_to):
             raise Permanent(
-                f"faulty plugin: a batch with records ends where it starts, at {batch.end!r}",
+                f"faulty plugin: a batch with records ends where it starts, at {self._quote_position(batch.end)}",
                 code="plugin",
             )
 

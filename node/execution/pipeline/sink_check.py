@@ -458,6 +458,7 @@ async def require_shards(plugins: JobPlugins, index: int, sink: Verifiable, repo
     if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
     positions = await sink.verify_shards(plugins.build_sink_context(index), [*reported], discard=plugins.replayable)
+    positions = {shard: plugins.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:
         return

@@ -27,9 +27,11 @@ from collect_node.plugin import (
     RecordError,
     RecordsRefused,
     Sink,
+    SinkContext,
     Verifiable,
     blame_table,
 )
+from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
@@ -85,6 +87,16 @@ class ShardSink:
     """The tables of a change stream that have batches in the next commit."""
     swaps: int = 0
     """How many of these batches make a load visible."""
+    cipher: CheckpointCipher = NO_CIPHER
+    _opened_at: Position = None
+    """`position` as the sink has it, until the first commit. Its writer may have encrypted it or not."""
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        stored = await self.plugin.open(context)
+        checkpoint = self.cipher.decrypt_checkpoint(stored)
+        self._opened_at = stored.position
+        self.position = checkpoint.position
+        return checkpoint
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
@@ -122,12 +134,14 @@ class ShardSink:
 
         Without a checkpoint, only flush.
         """
+        expected = self.cipher.encrypt(self.position) if self._opened_at is None else self._opened_at
         try:
             with blame_table(min(self.tables) if len(self.tables) == 1 else ""):
                 if to is None:
-                    await require_capability(self.plugin, Flushable).flush(self.position)
+                    await require_capability(self.plugin, Flushable).flush(expected)
                 elif not is_same_position(self.position, to.position):
-                    await self.plugin.commit(self.position, to)
+                    await self.plugin.commit(expected, self.cipher.encrypt_checkpoint(to))
+                    self._opened_at = None
                     self._has_announcement = False
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
@@ -167,7 +181,7 @@ class ShardSink:
         while True:
             try:
                 if batch.records or not batch.removes:
-                    await deliver(batch)
+                    await deliver(self.cipher.encrypt_batch(batch))
             except RecordError as error:
                 rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
                 batch = rejects.reject_record(error)
@@ -213,7 +227,15 @@ class ShardSinks:
         ordinal = 1 + len(spec.transform) + index
         versions = create_version_filter(self._plugins, index)
         self._sinks.append(
-            ShardSink(plugin, self.step, ordinal, earlier_rejects, versions=versions, warn=self._plugins.warn)
+            ShardSink(
+                plugin,
+                self.step,
+                ordinal,
+                earlier_rejects,
+                versions=versions,
+                warn=self._plugins.warn,
+                cipher=self._plugins.checkpoints,
+            )
         )
 
     async def _open_sink(self, index: int) -> None:
@@ -223,9 +245,8 @@ class ShardSinks:
             await verify_sink(self._plugins, index, sink.plugin)
         context = self._plugins.build_sink_context(index)
         if self.resume is not None:
-            context = msgspec.structs.replace(context, resume=self.resume)
-        self.opened_at = await sink.plugin.open(context)
-        sink.position = self.opened_at.position
+            context = msgspec.structs.replace(context, resume=sink.cipher.encrypt(self.resume))
+        self.opened_at = await sink.open(context)
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
         """At the end of the source, let the only sink of a solo job publish the run with its first commit.
@@ -241,7 +262,8 @@ class ShardSinks:
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):  # as before any publish
             await verify_sink(plugins, 0, sink.plugin)
-        if plugins.replayable and await sink.plugin.commit_and_publish(to, plugins.build_summary(0, ("0",), records)):
+        summary = plugins.build_summary(0, ("0",), records)
+        if plugins.replayable and await sink.plugin.commit_and_publish(sink.cipher.encrypt_checkpoint(to), summary):
             sink.position = to.position
             self.published = True
 

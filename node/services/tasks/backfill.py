@@ -12,6 +12,7 @@ from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.spec.effective import decode_spec
+from node.spec.masks import conceal_cursor
 from state.commands import ReplaceSpec, decode_command
 from state.coverage import find_gaps, merge_ranges
 
@@ -19,7 +20,7 @@ from state.coverage import find_gaps, merge_ranges
 def _collect_stream_cursors(reader: TaskReader) -> dict[str, Any]:
     """Return the cursors that the streams have reached since the task last started over or was reloaded."""
     return {
-        name: ordering.unwrap_cursor(state.cursor)
+        name: conceal_cursor(reader.effective.spec, name, ordering.unwrap_cursor(state.cursor))
         for name, state in sorted(collect_stream_states(reader.facts).items())
         if name
         and state.cursor is not None

@@ -69,6 +69,7 @@ from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.leftovers import list_leftover_warnings
+from node.spec.masks import hides_cursor
 from node.spec.model import RequestBody
 from node.spec.streams import (
     extract_sink_identities,
@@ -99,6 +100,7 @@ from state.commands import (
     SetPriority,
     StartRun,
 )
+from state.facts import HIDDEN_VALUE
 
 MAX_REPLAY_BYTES = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
@@ -1023,9 +1025,13 @@ def _set_cursor(
     if len(encoded_cursor) > MAX_CURSOR_BYTES:
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(encoded_cursor)
+    if cursor == HIDDEN_VALUE:
+        raise build_refusal(
+            409, "cursor", f"{HIDDEN_VALUE} stands for a cursor that the task hides; give its real value"
+        )
     if spec.incremental is not None:
         before = find_cursor(reader.live_task, reader.effective.generation)
-        return ReplaceSpec(canonical, cursor=_normalize_cursor(before, cursor))
+        return ReplaceSpec(canonical, cursor=_normalize_cursor(before, cursor, is_hidden=hides_cursor(spec, "")))
     if not source.resumes_last_run:
         raise build_refusal(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return ReplaceSpec(canonical, cursor=cursor)
@@ -1062,14 +1068,14 @@ def _require_idle_task(reader: TaskReader) -> None:
         raise build_refusal(409, "running", "the task is in the middle of a run; wait until the run has ended")
 
 
-def _normalize_cursor(before: Any, cursor: Any) -> Any:
+def _normalize_cursor(before: Any, cursor: Any, *, is_hidden: bool) -> Any:
     """Return the cursor in its stored form. It must be comparable with the one before."""
     if ordering.is_text_cursor(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
         return {"text": str(cursor)}
     old = ordering.to_sort_key(before)
     new = ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
-        example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
+        example = "" if old is None or is_hidden else f", such as {ordering.unwrap_cursor(before)!r}"
         detail = f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
         raise build_refusal(409, "cursor", detail)
     return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

@@ -33,6 +33,7 @@ from node.spec.effective import compute_lower_bound, find_ranges_to_collect
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_first_start
 from node.spec.sinks import describe_destinations
+from state.facts import HIDDEN_VALUE
 
 MAX_CONCURRENT_TRIALS = 2
 """Maximum concurrent trials per tenant on one node."""
@@ -229,4 +230,5 @@ def _add_run_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None
         covered = [] if collected is None else [(low, high) for low, high in collected.covered]
         plan.ranges = find_ranges_to_collect(spec, covered, force=False)
     elif spec.incremental is not None and not has_cursors:
-        plan.since = compute_lower_bound(spec, None if collected is None else collected.cursor)[0]
+        cursor = None if collected is None else collected.cursor
+        plan.since = cursor if cursor == HIDDEN_VALUE else compute_lower_bound(spec, cursor)[0]

@@ -93,7 +93,7 @@ class TaskService(Service):
             diffs,
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
-            TaskCreator(store, host.registry),
+            TaskCreator(store, host.registry, host.ring),
             TaskChanger(store, host.registry, host.health.list_connections),
             search,
             StreamLists(host, self.lists, search, diffs.list_differing_streams),

@@ -23,6 +23,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
 from node.problems import Refused, build_refusal, build_validation_error, require_confirmation
 from node.runtime.quotas import build_quota_error
+from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
@@ -353,7 +354,8 @@ class TaskSubmits:
 class TaskCreator:
     """Answers the calls of `TaskSubmits` for the slots that this node holds."""
 
-    def __init__(self, store: TaskStore, registry: Registry) -> None:
+    def __init__(self, store: TaskStore, registry: Registry, ring: KeyRing) -> None:
+        self._ring = ring
         self._core = store.core
         self._store = store
         self._registry = registry
@@ -382,6 +384,7 @@ class TaskCreator:
                     node=call.origin,
                     writer=self._core.writer,
                     roots=call.roots,
+                    checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch),
                     slots=self._core.config.slots,
                 )
                 facts += user_facts.build_submit_facts(

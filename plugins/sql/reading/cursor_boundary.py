@@ -39,8 +39,10 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
         if value is None or (timed and not is_usable_time(value, max_time)):
             return None
         if ordering.get_domain(value) in (None, ordering.STRING):
+            is_number = str(value).lower().lstrip("-") in ("nan", "inf", "infinity")
+            shown = repr(value) if is_number else "text"  # the task may hide the column
             raise Permanent(
-                f"{relation.name}: the highest value of {column.name!r} is {value!r}, which cannot be a cursor; "
+                f"{relation.name}: the highest value of {column.name!r} is {shown}, which cannot be a cursor; "
                 "correct these rows, or leave them out with a query",
                 code="field",
             )

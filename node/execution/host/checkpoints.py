@@ -1,0 +1,77 @@
+"""Encrypts the positions, cursors and plans that a sink stores, if the task masks or drops a field.
+
+They come from before the transforms, so they may hold a hidden value, such as the primary key of the last row. Only the
+source knows what they mean, so each is encrypted as a whole. Sinks compare positions for equality, which is why the
+cipher is deterministic: AES-SIV (RFC 5297).
+
+Invariant: sources and the mesh see only plain positions, and the sinks of such a task get only encrypted ones.
+"""
+
+import base64
+import contextlib
+import hashlib
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Checkpoint, Permanent, Position, Retryable
+from collect_node.plugin.runs import encode_position
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+_FIELD = "_collect_encrypted"
+_PADDING = 32
+"""A position is padded to a multiple of this many bytes, so that its size does not tell the length of a value."""
+
+
+class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
+    """`key`: see `Job.checkpoint_key`. Without `encrypts` it only decrypts, as after a mask was removed."""
+
+    key: str = ""
+    encrypts: bool = False
+    refresh_command: str = ""
+
+    def encrypt(self, position: Position) -> Position:
+        if position is None or not self.encrypts:
+            return position
+        data = encode_position(position).encode()
+        encrypted = self._build_aead().encrypt(data + b" " * (-len(data) % _PADDING), None)
+        return {_FIELD: base64.b64encode(encrypted).decode()}
+
+    def decrypt(self, stored: Position) -> Position:
+        """Return a plain position as it is. Raises Retryable without a key, and Permanent with another one."""
+        if not (isinstance(stored, dict) and _FIELD in stored):
+            return stored
+        if not self.key:
+            raise Retryable("its checkpoint is encrypted; upgrade collect-node on all nodes", code="checkpoint")
+        from cryptography.exceptions import InvalidTag
+
+        with contextlib.suppress(InvalidTag, TypeError, ValueError):
+            return msgspec.json.decode(self._build_aead().decrypt(base64.b64decode(stored[_FIELD]), None))
+        raise Permanent(
+            "its checkpoint is damaged, or was encrypted by another task with the same name; to collect everything "
+            f"again, run `{self.refresh_command}`",
+            code="checkpoint",
+        )
+
+    def encrypt_batch(self, batch: Batch) -> Batch:
+        """Some sinks store the end of each batch."""
+        if not self.encrypts:
+            return batch
+        return replace(batch, start=self.encrypt(batch.start), end=self.encrypt(batch.end), max_cursor=None)
+
+    def encrypt_checkpoint(self, plain: Checkpoint) -> Checkpoint:
+        return Checkpoint(self.encrypt(plain.position), plain.committed_records, self.encrypt(plain.max_cursor))
+
+    def decrypt_checkpoint(self, stored: Checkpoint) -> Checkpoint:
+        return Checkpoint(self.decrypt(stored.position), stored.committed_records, self.decrypt(stored.max_cursor))
+
+    def _build_aead(self) -> "AESSIV":
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+        return AESSIV(hashlib.blake2b(self.key.encode(), person=b"checkpoints").digest())
+
+
+NO_CIPHER = CheckpointCipher()
