@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.node.cli.tasks.test_markers import HIDE, INCREMENTAL, MARKERS, create_members, list_leaks
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteNode, run_sql, start_site_mesh
 from tests.scenarios.test_site_agent import add_sale, build_task
@@ -49,3 +50,16 @@ async def test_the_main_mesh_warns_while_its_sites_have_different_mask_keys(tmp_
         await wait_for_hashes("first key", "first key")
         for name in ("berlin", "rome"):
             await mesh.wait_for_site(name, lambda seen: not seen.problems)
+
+
+async def test_a_masked_key_and_a_dropped_cursor_do_not_leave_their_site(tmp_path: Path) -> None:
+    async def has_rows() -> bool:
+        return bool(run_sql(mesh.main.root / "warehouse.db", "SELECT * FROM sales"))
+
+    async with start_site_mesh(tmp_path) as mesh:
+        site = await mesh.start_site("berlin", connections={"till": "sqlite:till.db"})
+        create_members(site.root / "till.db", "sales")
+        await mesh.client.submit_task(build_task("sales", transform=[HIDE], **INCREMENTAL))
+        await wait_until(has_rows, "the sink has the rows")
+        assert not MARKERS.search(str(await mesh.wait_for_report("berlin", "sales", lambda seen: seen)))
+        assert list_leaks(mesh.main.root) == []
