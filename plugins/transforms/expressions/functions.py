@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from plugins.option_decoding import find_nearest_name
 from plugins.transforms.expressions.engine import open_cursor
-from plugins.transforms.expressions.trees import InvalidExpression, Node, iter_nodes, parse_tree
+from plugins.transforms.expressions.trees import InvalidExpression, Node, iter_nodes, parse_own_tree
 
 CLOCK_FUNCTIONS = {
     **dict.fromkeys(("now", "current_timestamp", "get_current_timestamp", "transaction_timestamp"), "TIMESTAMPTZ"),
@@ -70,7 +70,7 @@ def _is_allowed(name: str, callers: tuple[str, ...] = ()) -> bool:
         return False
     overloads = _load_catalogue().get(name, [])
     if macros := [overload.definition or "" for overload in overloads if overload.kind == "macro"]:
-        return all(_is_pure(node, (*callers, name)) for text in macros for node in iter_nodes(parse_tree(text)))
+        return all(_is_pure(node, (*callers, name)) for text in macros for node in iter_nodes(parse_own_tree(text)))
     # An overload for time zones is only "consistent within a query", but our time zone is fixed.
     stabilities = {overload.stability for overload in overloads if overload.kind == "scalar"}
     return "CONSISTENT" in stabilities and "VOLATILE" not in stabilities

@@ -4,6 +4,7 @@ import functools
 import itertools
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from collect_node.plugin.options import InvalidOption
@@ -11,6 +12,7 @@ from plugins.transforms.expressions.functions import CLOCK_FUNCTIONS, CLOCK_KEYW
 from plugins.transforms.expressions.trees import (
     CLOCK,
     INPUT,
+    SEVERAL_EXPRESSIONS,
     InvalidExpression,
     Node,
     get_literal_kind,
@@ -25,6 +27,13 @@ MAX_LENGTH = 20_000
 MAX_NODES = 20_000
 MAX_DEPTH = 100
 """Characters, nodes and levels of one expression. The node parses it on its event loop."""
+MAX_TOTAL_NODES = 200_000
+"""Nodes of all expressions of a transform. A computed column counts each time that it is used."""
+MAX_CACHED_LENGTH = 200_000
+"""Characters of the expressions whose trees are kept. A tree needs up to 1 kB for each."""
+_CLAUSES = frozenset({"select", "window", "group", "pivot", "unpivot", "pivot_wider", "pivot_longer"})
+"""Reserved words that begin a query or a clause in which the parser copies expressions."""
+_SUBQUERY = ("has a subquery", f"{ROW_REMEDY}. For a list of values, write IN (1, 2)")
 _PLAIN_CLASSES = ("BETWEEN", "CASE", "CAST", "COLLATE", "COMPARISON", "CONJUNCTION", "CONSTANT", "LAMBDA", "OPERATOR")
 _NULL_COMPARISONS = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
 ANY_KEY = ""
@@ -41,25 +50,45 @@ _PLAIN_PATH = re.compile(r"\w+|\$(\.\w+|\[\d+\])+")
 _TOO_LARGE = ("is too long or too deeply nested", "split it over several transforms")
 
 
-class Expression(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Expression:
     """A checked expression.
 
     Attributes:
         label: Names it in messages: "where", or "compute total".
+        own_tree: As it was written, with the names of computed columns.
+        references: The computed columns that `own_tree` names.
+        size: The nodes of `tree`.
+        depth: The levels below the root of `tree`.
         inputs: The fields of the record that it reads. A dot may lead into an object.
         aliases: The computed columns that it reads. Their expressions are part of `tree`, and their inputs of `inputs`.
         reads_clock: It uses the start of the run, as `now()` does.
-        json_keys: The keys that it may look up in the JSON text of its inputs, as `->>` does; also `ANY_KEY`
-            and `INNER_KEYS`.
 
     """
 
     label: str
-    tree: Node
+    own_tree: Node
+    references: Mapping[str, "Expression"]
+    size: int
+    depth: int
     inputs: tuple[str, ...]
     aliases: tuple[str, ...]
     reads_clock: bool
-    json_keys: frozenset[str]
+
+    @functools.cached_property
+    def tree(self) -> Node:
+        """With the expressions of computed columns in place of their names. Use it only in a worker: it can be huge."""
+        return self.expand_node(self.own_tree)
+
+    @functools.cached_property
+    def json_keys(self) -> frozenset[str]:
+        """The keys that `tree` may look up in JSON text, as `->>` does; also `ANY_KEY` and `INNER_KEYS`."""
+        return _find_json_keys(self.tree)
+
+    def expand_node(self, node: Node) -> Node:
+        if node["class"] == INPUT and (column := self.references.get(node["name"])):
+            return column.expand_node(column.own_tree)
+        return map_children(node, self.expand_node)
 
 
 class Expressions(NamedTuple):
@@ -72,7 +101,11 @@ class Expressions(NamedTuple):
         return [*self.conditions, *self.computed.values()]
 
 
-@functools.lru_cache(maxsize=256)
+_parsed_lengths: list[int] = []
+"""Of the calls of `parse_expressions` since its cache was last emptied."""
+
+
+@functools.cache
 def parse_expressions(where: tuple[str, ...], compute: tuple[tuple[str, str], ...]) -> Expressions:
     """Parse the conditions, and the pairs of a column and its expression. Raises InvalidOption.
 
@@ -80,13 +113,16 @@ def parse_expressions(where: tuple[str, ...], compute: tuple[tuple[str, str], ..
     name means the field everywhere, as in `SET price = price * 2`.
     """
     trees = {name: _parse_option("compute", name, text) for name, text in compute}
-    aliases = {name: tree for name, tree in trees.items() if name not in _list_inputs(tree)}
-    return Expressions(
-        conditions=tuple(
-            _resolve_aliases("where", None, _parse_option("where", None, text), aliases) for text in where
-        ),
-        computed={name: _resolve_aliases("compute", name, tree, aliases) for name, tree in trees.items()},
+    resolver = _AliasResolver({name: tree for name, tree in trees.items() if name not in _list_inputs(tree)})
+    expressions = Expressions(
+        conditions=tuple(resolver.resolve_tree(None, _parse_option("where", None, text)) for text in where),
+        computed={name: resolver.resolve_tree(name, tree) for name, tree in trees.items()},
     )
+    if sum(_parsed_lengths) > MAX_CACHED_LENGTH:
+        parse_expressions.cache_clear()
+        _parsed_lengths.clear()
+    _parsed_lengths.append(len(repr((where, compute))))
+    return expressions
 
 
 def _parse_option(option: str, key: str | None, text: str) -> Node:
@@ -101,28 +137,43 @@ def _parse_option(option: str, key: str | None, text: str) -> Node:
 
 
 def _check_text(text: str) -> None:
-    """Refuse what must not reach the parser."""
+    """Refuse what must not reach the parser, which cannot be interrupted."""
     if len(text) > MAX_LENGTH:
         raise InvalidExpression(*_TOO_LARGE)
     if not text.strip() or re.search("[\0\ud800-\udfff]", text):
         raise InvalidExpression("is empty or has an invalid character", "remove it")
-    if _has_case_in_operand(list_tokens(text)):
-        raise InvalidExpression("has a CASE between CASE and WHEN", "write the outer one as CASE WHEN ... = ... THEN")
+    tokens = list_tokens(text)
+    depths = [*itertools.accumulate((token in ("(", "[", "{")) - (token in (")", "]", "}")) for token in tokens)]
+    if max(depths, default=0) > MAX_DEPTH:
+        raise InvalidExpression(*_TOO_LARGE)
+    words = ["" if previous == "." else token for previous, token in itertools.pairwise(["", *tokens])]  # as in a.when
+    _check_clauses(words)
+    _check_case_operands(words, depths)
 
 
-def _has_case_in_operand(tokens: Sequence[str]) -> bool:
+def _check_clauses(words: Sequence[str]) -> None:
+    for previous, word in itertools.pairwise(words):
+        if previous == "(" and word in ("select", "with"):
+            raise InvalidExpression(*_SUBQUERY)
+        if (word in _CLAUSES and previous != "within") or previous == ";" != word:
+            raise InvalidExpression(*SEVERAL_EXPRESSIONS)
+
+
+def _check_case_operands(words: Sequence[str], depths: Sequence[int]) -> None:
     """The parser copies the operand of a CASE for each WHEN, so 30 nested ones would fill the memory of the node."""
-    depth = 0
-    operand_depth = None
-    for previous, token in itertools.pairwise(["", *tokens]):
-        depth += (token in ("(", "[", "{")) - (token in (")", "]", "}"))
-        if token == "case" and previous != ".":  # noqa: S105 -- not a password
-            if operand_depth is not None:
-                return True
-            operand_depth = depth
-        elif token == "when" and previous != "." and depth == operand_depth:  # noqa: S105
-            operand_depth = None
-    return False
+    start = None
+    longest = 0
+    for index, word in enumerate(words):
+        if word == "case":
+            if start is not None:
+                remedy = "write the outer one as CASE WHEN ... = ... THEN"
+                raise InvalidExpression("has a CASE between CASE and WHEN", remedy)
+            start = index
+        elif word == "when" and start is not None and depths[index] == depths[start]:
+            longest = max(longest, index - start - 1)
+            start = None
+    if longest * words.count("when") > 2 * MAX_NODES:  # a node has about two tokens
+        raise InvalidExpression(*_TOO_LARGE)
 
 
 def _check_node(node: Node, variables: frozenset[str], depth: int) -> Node:
@@ -144,7 +195,7 @@ def _check_node(node: Node, variables: frozenset[str], depth: int) -> Node:
         case "COMPARISON" if node["type"] in _NULL_COMPARISONS and _has_null_operand(node):
             raise InvalidExpression("compares with NULL, which is never true", "write IS NULL or IS NOT NULL")
         case "SUBQUERY":
-            raise InvalidExpression("has a subquery", f"{ROW_REMEDY}. For a list of values, write IN (1, 2)")
+            raise InvalidExpression(*_SUBQUERY)
         case "WINDOW":
             raise InvalidExpression("has a window function", ROW_REMEDY)
         case other if other not in _PLAIN_CLASSES:
@@ -190,32 +241,66 @@ def _list_inputs(tree: Node) -> tuple[str, ...]:
     return tuple(dict.fromkeys(node["name"] for node in iter_nodes(tree) if node["class"] == INPUT))
 
 
-def _resolve_aliases(option: str, key: str | None, tree: Node, aliases: Mapping[str, Node]) -> Expression:
-    """Put the expressions of the computed columns that a tree reads in place of their names."""
-    used: dict[str, None] = {}
-    counter = itertools.count()
+def _list_levels(tree: Node) -> list[tuple[Node, int]]:
+    """List the nodes of a tree, each with the number of levels above it."""
+    levels: list[tuple[Node, int]] = []
 
-    def resolve_node(node: Node, path: tuple[str, ...], depth: int) -> Node:
-        if next(counter) > MAX_NODES or depth > MAX_DEPTH:
-            raise InvalidOption(option, _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=key)
-        if node["class"] != INPUT or (name := node["name"]) not in aliases:
-            return map_children(node, lambda child: resolve_node(child, path, depth + 1))
+    def visit_node(node: Node, level: int) -> Node:
+        levels.append((node, level))
+        return map_children(node, lambda child: visit_node(child, level + 1))
+
+    visit_node(tree, 0)
+    return levels
+
+
+class _AliasResolver:
+    """Links the expressions of a transform to the computed columns that they read, and measures them unexpanded."""
+
+    def __init__(self, aliases: Mapping[str, Node]) -> None:
+        self._aliases = aliases
+        self._resolved: dict[str, Expression] = {}
+        self._total_size = 0
+
+    def resolve_tree(self, column: str | None, tree: Node, path: tuple[str, ...] = ()) -> Expression:
+        """`column`: None for a condition. `path`: the computed columns that lead to this tree."""
+        if column is not None and column in self._resolved:
+            return self._resolved[column]
+        option = "where" if column is None else "compute"
+        references = {name: self._resolve_alias(name, path) for name in _list_inputs(tree) if name in self._aliases}
+        expression = _build_expression(option if column is None else f"{option} {column}", tree, references)
+        self._total_size += expression.size
+        if expression.size > MAX_NODES or expression.depth > MAX_DEPTH or self._total_size > MAX_TOTAL_NODES:
+            problem = f"{_TOO_LARGE[0]}, because a computed column counts each time that it is used"
+            raise InvalidOption(option, problem if references else _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=column)
+        if column is not None:
+            self._resolved[column] = expression
+        return expression
+
+    def _resolve_alias(self, name: str, path: tuple[str, ...]) -> Expression:
         if name in path:
+            problem = f"{' and '.join(path)} are computed from each other"
             remedy = "give one of them a new name, or use rename to swap fields"
-            raise InvalidOption(
-                "compute", f"{' and '.join(path)} are computed from each other", remedy=remedy, key=name
-            )
-        used[name] = None
-        return resolve_node(aliases[name], (*path, name), depth + 1)
+            raise InvalidOption("compute", problem, remedy=remedy, key=name)
+        if len(path) > MAX_DEPTH:
+            raise InvalidOption("compute", _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=path[0])
+        return self.resolve_tree(name, self._aliases[name], (*path, name))
 
-    resolved = resolve_node(tree, (), 0)
+
+def _build_expression(label: str, tree: Node, references: Mapping[str, Expression]) -> Expression:
+    levels = _list_levels(tree)
+    names = [(node["name"], level) for node, level in levels if node["class"] == INPUT]
+    uses = [(references[name], level) for name, level in names if name in references]
+    inputs = (references[name].inputs if name in references else (name,) for name in dict(names))
+    aliases = ((name, *column.aliases) for name, column in references.items())
     return Expression(
-        label=option if key is None else f"{option} {key}",
-        tree=resolved,
-        inputs=_list_inputs(resolved),
-        aliases=tuple(used),
-        reads_clock=any(node["class"] == CLOCK for node in iter_nodes(resolved)),
-        json_keys=_find_json_keys(resolved),
+        label=label,
+        own_tree=tree,
+        references=references,
+        size=len(levels) + sum(column.size for column, _ in uses),
+        depth=max([level for _, level in levels] + [level + 1 + column.depth for column, level in uses]),
+        inputs=tuple(dict.fromkeys(itertools.chain(*inputs))),
+        aliases=tuple(dict.fromkeys(itertools.chain(*aliases))),
+        reads_clock=any(node["class"] == CLOCK for node, _ in levels) or any(column.reads_clock for column, _ in uses),
     )
 
 

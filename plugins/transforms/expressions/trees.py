@@ -17,7 +17,9 @@ CLOCK = "CLOCK"
 """Classes of our own, which binding replaces: the column `name`, and the start of the run as an `sql_type`."""
 _PREFIX = "SELECT "
 _TOKEN_START = re.compile(rb"[\w$\x80-\xff]+|.", re.DOTALL)
-_SEVERAL_EXPRESSIONS = (
+_UNICODE_SPACE = re.compile(r"[\xa0\u2000-\u200f\u202f\u205f\u2060\u3000\ufeff]")
+"""DuckDB's parser takes these as spaces, and its tokenizer as letters."""
+SEVERAL_EXPRESSIONS = (
     "is more than one expression",
     "remove the rest, such as a second statement, an alias or a clause. Combine conditions with AND",
 )
@@ -36,7 +38,7 @@ def parse_tree(text: str) -> Node:
     """Parse exactly one expression. Raises InvalidExpression."""
     parsed = _parse_select(text)
     if parsed["error"] and parsed["error_type"] != "parser":  # it has a statement other than SELECT
-        raise InvalidExpression(*_SEVERAL_EXPRESSIONS)
+        raise InvalidExpression(*SEVERAL_EXPRESSIONS)
     if parsed["error"]:
         remedy = "write one SQL expression, with text in single quotes, such as status = 'paid' AND qty > 2"
         raise InvalidExpression(f"is not valid SQL: {parsed['error_message']}", remedy)
@@ -44,17 +46,19 @@ def parse_tree(text: str) -> Node:
     items = select.get("select_list", [])
     has_clauses = select | {"select_list": []} != _get_empty_select()
     if len(parsed["statements"]) > 1 or has_clauses or len(items) != 1 or items[0]["alias"]:
-        raise InvalidExpression(*_SEVERAL_EXPRESSIONS)
+        raise InvalidExpression(*SEVERAL_EXPRESSIONS)
     tree: Node = items[0]
     return tree
 
 
 def list_tokens(text: str) -> list[str]:
-    """List the first word or sign of each token in lower case. For a text in quotes, that is the quote."""
+    """List the first word or sign of each token in lower case, without comments. A quoted text gives its quote."""
     import duckdb
 
+    text = _UNICODE_SPACE.sub(" ", text)
     data = text.encode()
-    starts = (_TOKEN_START.match(data, offset) for offset, _ in duckdb.tokenize(text))
+    offsets = (offset for offset, _ in duckdb.tokenize(text) if not data.startswith((b"--", b"/*"), offset))
+    starts = (_TOKEN_START.match(data, offset) for offset in offsets)
     return [start[0].decode(errors="replace").lower() for start in starts if start]
 
 

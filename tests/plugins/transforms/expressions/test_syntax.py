@@ -8,7 +8,7 @@ import duckdb
 import pytest
 
 from plugins.option_decoding import OptionErrors, decode_options
-from plugins.transforms.expressions import engine
+from plugins.transforms.expressions import engine, syntax
 from plugins.transforms.fields import FieldsOptions
 
 REFUSED = {
@@ -76,6 +76,44 @@ def test_an_expression_must_depend_on_one_row_alone(words: str) -> None:
 )
 def test_computed_columns_must_agree_with_the_other_options(options: dict[str, Any], words: str) -> None:
     assert words in describe_refusal(options)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "(" * 19_000,
+        "CASE [" + "1," * 4000 + "1] " + "WHEN 1 THEN 1 " * 700 + "END",
+        "CASE\xa0CASE\u2003a WHEN 1 THEN 1 END WHEN 1 THEN 1 END",
+        "CASE a./**/when + CASE a WHEN 1 THEN 1 END WHEN 1 THEN 1 END",
+        "[f() OVER w, f() OVER w] WINDOW w AS (ORDER BY a)",
+        "1 GROUP BY CUBE(a, b, c)",
+        "1; UPDATE t SET (a, b) = c",
+        "(WITH u AS (UPDATE t SET (a, b) = c) FROM u)",
+    ],
+    ids=lambda text: text[:20],
+)
+def test_text_that_the_parser_would_multiply_does_not_reach_it(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr(syntax, "parse_tree", pytest.fail)
+    assert describe_refusal({"where": text})
+
+
+def test_the_word_of_a_clause_may_be_a_name() -> None:
+    text = """a.group = 'select' AND "pivot"::TIMESTAMP WITH TIME ZONE > b; -- group"""
+    assert FieldsOptions(where=text).expressions.conditions[0].inputs == ("a.group", "pivot", "b")
+
+
+def test_a_check_measures_computed_columns_without_expanding_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(syntax.Expression, "expand_node")
+    doubling = {"a0": "x + x"} | {f"a{n}": f"a{n - 1} + a{n - 1}" for n in range(1, 12)}
+    assert FieldsOptions(compute=doubling).describe_names().computed["a11"] == ("x",)
+    assert "each time" in describe_refusal({"compute": doubling | {f"c{n}": "a11" for n in range(20)}})
+    assert "too deeply" in describe_refusal({"compute": {f"c{n}": f"c{n + 1}" for n in range(400)}})
+
+
+def test_the_cache_of_trees_is_bounded_by_their_length() -> None:
+    for number in range(40):
+        FieldsOptions(where=f"a = '{number:019000}'")
+    assert syntax.parse_expressions.cache_info().currsize < 15
 
 
 def test_the_options_tell_which_fields_they_read() -> None:
