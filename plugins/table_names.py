@@ -5,7 +5,9 @@ name, unless that has a dot: `orders`, but `public.orders.old`. A name is split 
 schema is put in double quotes if it has a dot. Two tables therefore never have the same name.
 """
 
+import functools
 import re
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from urllib.parse import unquote
 
@@ -15,6 +17,9 @@ DEFAULT_SCHEMAS = ("public", "main")
 """Those of PostgreSQL and DuckDB."""
 INTERNAL_PREFIX = "_collect_"
 """Begins the names of the tables and columns that sinks keep for themselves."""
+MAX_PATTERNS_LENGTH = 4096
+"""Characters in all patterns of a task or a request. Nodes compile them, and match each against every table."""
+_WILDCARD = re.compile(r"[*?\[]")
 _QUALIFIED = re.compile(r'(?:"(?P<quoted>(?:[^"]|"")+)"|(?P<plain>[^."][^.]*))\.(?P<table>.+)', re.DOTALL)
 
 
@@ -42,12 +47,35 @@ def split_name(name: str, default_schema: str) -> tuple[str, str]:
 
 def matches_name(pattern: str, name: str) -> bool:
     """Check a name against a name or a pattern. `*.users` and `public.*` also match `users` of the default schema."""
-    if pattern == name or fnmatchcase(name, pattern):
+    if pattern == name or not _WILDCARD.search(pattern):
+        return pattern == name
+    if fnmatchcase(name, pattern):
         return True
     schema, dot, table = pattern.partition(".")
-    has_wildcard = any(wildcard in pattern for wildcard in "*?[")
-    includes_default = bool(dot) and has_wildcard and schema in (ALL_SCHEMAS, *DEFAULT_SCHEMAS)
+    includes_default = bool(dot) and schema in (ALL_SCHEMAS, *DEFAULT_SCHEMAS)
     return includes_default and "." not in name and fnmatchcase(name, table)
+
+
+def list_matching_patterns(patterns: Iterable[str], name: str) -> list[str]:
+    """List the names and patterns that match a name. This is fast even among thousands of plain names."""
+    plain, wildcards = _split_patterns(tuple(patterns))
+    matching = [pattern for pattern in wildcards if matches_name(pattern, name)]
+    return [*matching, name] if name in plain else matching
+
+
+@functools.lru_cache(maxsize=32)
+def _split_patterns(patterns: tuple[str, ...]) -> tuple[frozenset[str], tuple[str, ...]]:
+    wildcards = tuple(filter(_WILDCARD.search, patterns))
+    return frozenset(patterns).difference(wildcards), wildcards
+
+
+def check_patterns(patterns: Iterable[str]) -> None:
+    """Raise ValueError if the patterns are too long. Plain names do not count."""
+    if (length := sum(map(len, filter(_WILDCARD.search, patterns)))) > MAX_PATTERNS_LENGTH:
+        raise ValueError(
+            f"the names of tables and streams with wildcards have {length:,} characters together, and the limit is "
+            f"{MAX_PATTERNS_LENGTH:,}; use fewer patterns, or plain names"
+        )
 
 
 def decode_folder_name(folder: str) -> str:

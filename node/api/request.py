@@ -19,6 +19,7 @@ from node.spec.model import RequestBody
 from node.spec.problems import SpecProblems, find_closest_word
 from node.spec.toml import parse_toml
 from node.spec.units import parse_amounts
+from plugins.table_names import check_patterns
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -187,6 +188,9 @@ class RunBody(RequestBody):
     streams: list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]] = []
     queue: bool = False
     reload: bool = False
+
+    def __post_init__(self) -> None:
+        check_patterns(self.streams)
 
 
 class RetryBody(RequestBody):

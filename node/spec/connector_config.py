@@ -23,6 +23,7 @@ MAX_SPEC_BYTES = 200_000
 """The most YAML that a submit parses."""
 MAX_STEPS = 20_000
 """Parts of a schema that one check visits. YAML aliases can make a short schema endless."""
+_ITEMS_PER_STEP = 10
 _SPEC_SECTION = re.compile(rb"^spec:.*\n(?:(?:[ #\r].*)?\n)*", re.MULTILINE)
 _TYPES: dict[str, tuple[type, ...]] = {
     "string": (str,), "integer": (int,), "number": (int, float), "boolean": (bool,), "array": (list,),
@@ -58,12 +59,24 @@ def check_connector_config(table: PluginTable, details: ConnectorDetails | None,
     return []
 
 
+class _ManifestLoader(yaml.SafeLoader):
+    """Counts the keys of mappings each time that they are merged, because nested merges multiply them."""
+
+    _keys = 0
+
+    def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        super().flatten_mapping(node)
+        self._keys += len(node.value)
+        if self._keys > MAX_SPEC_BYTES:
+            raise ValueError("the manifest merges too many keys")
+
+
 def parse_manifest_options(manifest: bytes) -> dict[str, Any]:
     """Return the JSON Schema in the section `spec` of an Airbyte manifest, or an empty one."""
     section = _SPEC_SECTION.search(manifest + b"\n")
     for text in (section[0] if section else b"", manifest):
         with contextlib.suppress(yaml.YAMLError, RecursionError, ValueError):
-            match yaml.safe_load(text) if len(text) <= MAX_SPEC_BYTES and text.count(b"<<") < 8 else None:
+            match _ManifestLoader(text).get_single_data() if len(text) <= MAX_SPEC_BYTES else None:
                 case {"spec": {"connection_specification": dict(schema)}}:
                     return schema
     return {}
@@ -98,7 +111,8 @@ class _ConfigChecker:
         self._steps = 0
 
     def find_problems(self, schema: Any, value: Any, pointer: str) -> Iterator[ProblemItem]:
-        self._steps += 1
+        parts = [value, *(get_part(schema, key, list) for key in ("type", "enum", "required", "oneOf", "anyOf"))]
+        self._steps += 1 + sum(len(part) for part in parts if isinstance(part, list | dict)) // _ITEMS_PER_STEP
         if self._steps > MAX_STEPS:
             return
         is_secret = isinstance(value, dict) and value.keys() == {"secret"}

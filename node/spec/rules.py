@@ -18,6 +18,8 @@ from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, lo
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
 
+MAX_SCHEDULE_LENGTH = 1000
+"""Characters. Nodes parse a schedule again for each run. One that lists every value has about 400."""
 MIN_PAUSE_REPLICAS = 3
 """Replicas that `on_partition = "pause"` needs. With two, no side of a partition has a majority."""
 
@@ -48,7 +50,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
 def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> None:
     if section.schedule is not None:
-        _parse_value_or_report(check_schedule, section.schedule, "/diff/schedule", problems)
+        _parse_value_or_report(_check_new_schedule, section.schedule, "/diff/schedule", problems)
         if spec.name is None and not problems.has_error_at("/name"):
             problems.add("/name", "a task with a schedule in [diff] needs a name", remedy='add name = "..."')
     elif (section.quick or section.repair or section.streams) and not problems.has_error_at("/diff"):
@@ -115,12 +117,18 @@ def drop_default_sections(spec: TaskSpec) -> None:
 
 def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.schedule is not None:
-        _parse_value_or_report(check_schedule, spec.schedule, "/schedule", problems)
+        _parse_value_or_report(_check_new_schedule, spec.schedule, "/schedule", problems)
     _parse_value_or_report(load_timezone, spec.timezone, "/timezone", problems)
     if spec.spread and spec.schedule is None:
         problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
+
+
+def _check_new_schedule(schedule: str) -> None:
+    if len(schedule) > MAX_SCHEDULE_LENGTH:
+        raise ValueError(f"is longer than {MAX_SCHEDULE_LENGTH} characters; use ranges and steps, such as 0-30/5")
+    check_schedule(schedule)
 
 
 def _check_mode(spec: TaskSpec, problems: SpecProblems) -> None:

@@ -10,6 +10,7 @@ from node.spec.connections import make_connection_key
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
+from plugins.table_names import check_patterns
 
 _NEVER_PUBLISHED = (
     'source.idle_timeout: with "never" the run does not end, and files become visible only at the end of a run; '
@@ -21,6 +22,7 @@ def check_streams(
     spec: TaskSpec, source: type[Source], plugins: PluginChecker, problems: SpecProblems, *, placed: bool, single: bool
 ) -> None:
     """Check a task whose source has no errors. `single`: the user gave one sink as a table, not a list."""
+    _check_stream_patterns(spec, source, problems)
     several = streams.has_several_streams(spec, source)
     separate = several and not spec.combine_streams and spec.mode != "range"
     if spec.combine_streams and not several:
@@ -80,6 +82,14 @@ def check_streams(
         _check_time_filters(spec, plugins, problems)
 
 
+def _check_stream_patterns(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
+    wanted, excluded = streams.list_stream_filters(spec.source, source)
+    try:
+        check_patterns([*wanted, *excluded, *spec.streams, *(spec.diff.streams if spec.diff else ())])
+    except ValueError as error:
+        problems.add("", str(error))
+
+
 def _mixes_mirrors(table: PluginTable, sink: SinkTraits) -> bool:
     is_mirror = sink.mirrors_changes and table.get("mode", "upsert") == "upsert"
     return is_mirror and not (sink.separates_streams or streams.has_placeholder(table))
@@ -88,14 +98,18 @@ def _mixes_mirrors(table: PluginTable, sink: SinkTraits) -> bool:
 def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
     """Refuse a filter on the time. A row gets too old without a change, so nothing would remove it from the copy."""
     bound = [streams.bind_transform(plugins.registry, table) for table in streams.list_all_transforms(spec)]
-    named = [plugin.describe_names(options).stream for plugin, options in bound]
-    for stream in dict.fromkeys(["", *spec.streams, *named]):
-        tables = [*spec.transform, *streams.merge_stream_rules(spec, stream).transform]
-        steps = [streams.bind_transform(plugins.registry, table) for table in tables]
+    described = [plugin.describe_names(options) for plugin, options in bound]
+    if not any(names.filters_by_time or names.run_fields for names in described):
+        return
+    for stream in dict.fromkeys(["", *spec.streams, *(names.stream for names in described)]):
+        common = [index for index in range(len(spec.transform)) if described[index].stream in ("", stream)]
+        tables = streams.merge_stream_rules(spec, stream).transform
+        steps = [bound[index] for index in common]
+        steps += [streams.bind_transform(plugins.registry, table) for table in tables]
         if (index := streams.find_time_filter(stream, steps)) is not None:
-            is_own = index >= len(spec.transform)
+            is_own = index >= len(common)
             problems.add(
-                f"/streams/{escape_pointer(stream)}/transform" if is_own else f"/transform/{index}/where",
+                f"/streams/{escape_pointer(stream)}/transform" if is_own else f"/transform/{common[index]}/where",
                 "a change stream cannot be filtered by now() or current_date, because no change would remove a row "
                 "that has become too old",
                 remedy="write a fixed date, such as DATE '2024-01-31', or repeat a full copy on a schedule",

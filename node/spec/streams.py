@@ -25,7 +25,7 @@ from plugins.capabilities import ReadsOffsets
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
 from plugins.site_buffer import BUFFER_SINK
-from plugins.table_names import ALL_SCHEMAS, matches_name
+from plugins.table_names import ALL_SCHEMAS, list_matching_patterns, matches_name
 from state.facts import SinkSettings, StreamPlan
 
 REPEATED_ROWS = "each run appends all its rows again"
@@ -52,7 +52,7 @@ def matches_stream(pattern: str, name: str) -> bool:
 
 def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
     """Merge the `[streams]` tables that match a stream. The more specific table wins, and their transforms add up."""
-    patterns = [pattern for pattern in spec.streams if name and matches_stream(pattern, name)]
+    patterns = list_matching_patterns(spec.streams, name) if name and spec.streams else []
     merged = StreamSpec()
     for pattern in sorted(patterns, key=lambda pattern: (pattern == name, len(_WILDCARDS.sub("", pattern)), pattern)):
         rule = spec.streams[pattern]
@@ -250,9 +250,10 @@ def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
     """Return the index of the first transform whose filter depends on the run, also through an earlier one's field."""
     for index, (plugin, options) in enumerate(steps):
         names = plugin.describe_names(options)
+        if names.stream not in ("", stream):
+            continue
         inputs = {name for option, name in names.uses if option == "where"}
-        depends_on_run = names.filters_by_time or not inputs.isdisjoint(list_run_fields(stream, steps[:index]))
-        if depends_on_run and names.stream in ("", stream):
+        if names.filters_by_time or (inputs and not inputs.isdisjoint(list_run_fields(stream, steps[:index]))):
             return index
     return None
 
@@ -370,8 +371,8 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
 def selects_stream(spec: TaskSpec, name: str, plugin: type[Source]) -> bool:
     """Check whether the filters of the source and `[streams]` include a stream."""
     wanted, excluded = list_stream_filters(spec.source, plugin)
-    is_wanted = not (wanted and name) or any(matches_stream(pattern, name) for pattern in wanted)
-    is_excluded = any(matches_stream(pattern, name) for pattern in excluded)
+    is_wanted = not (wanted and name) or bool(list_matching_patterns(wanted, name))
+    is_excluded = bool(list_matching_patterns(excluded, name))
     return is_wanted and not is_excluded and not merge_stream_rules(spec, name).skip
 
 

@@ -44,6 +44,7 @@ from node.spec.companions import (
 from node.spec.model import RequestBody
 from node.spec.streams import matches_stream
 from plugins.registry import Registry
+from plugins.table_names import check_patterns
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES, StartRun
@@ -68,6 +69,9 @@ class DiffBody(RequestBody):
     ] = []
     rate: PerSecond | None = None
     site: Name | None = None
+
+    def __post_init__(self) -> None:
+        check_patterns(self.streams)
 
 
 class StartDiff(Call[DiffResult], name="diff-start"):

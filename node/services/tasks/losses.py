@@ -47,6 +47,7 @@ from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.own_tables import fills_from_other_source
 from plugins.registry import Registry
+from plugins.table_names import list_matching_patterns
 from state import merge
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
 from state.facts import StreamPlan, split_shard_key
@@ -308,8 +309,7 @@ class TaskLosses:
         return [
             stream
             for stream in known
-            if any(streams.matches_stream(pattern, stream.name) for pattern in patterns)
-            and _is_selected(stream.name, after, self._source)
+            if list_matching_patterns(patterns, stream.name) and _is_selected(stream.name, after, self._source)
         ]
 
     def list_letter_losses(self, count: int | None) -> list[Loss]:
@@ -495,8 +495,8 @@ def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:
     if not name or streams.is_stream_pattern(name):
         return True
     wanted, excluded = streams.list_stream_filters(spec.source, source)
-    is_wanted = not wanted or any(streams.matches_stream(pattern, name) for pattern in wanted)
-    return is_wanted and not any(streams.matches_stream(pattern, name) for pattern in excluded)
+    is_wanted = not wanted or bool(list_matching_patterns(wanted, name))
+    return is_wanted and not list_matching_patterns(excluded, name)
 
 
 def _extract_layout(spec: TaskSpec, registry: Registry) -> object:
