@@ -5,11 +5,12 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 if TYPE_CHECKING:
     import socket
     import subprocess
+    from types import FrameType
 
 if sys.platform == "win32":
     import _winapi
@@ -17,6 +18,10 @@ if sys.platform == "win32":
 else:
     import resource
 
+T = TypeVar("T")
+
+CPU_CHECK_INTERVAL = 0.05
+"""CPU seconds between two checks whether a call has exceeded its limit."""
 REAP_INTERVAL = 0.001
 """Seconds between two checks whether a forked process has exited."""
 WATCH_INTERVAL = 0.05
@@ -325,21 +330,49 @@ def limit_memory(size: int) -> None:
                 resource.setrlimit(limit, (value, value))
 
 
-@contextlib.contextmanager
-def limit_cpu_seconds(seconds: float, interrupt: Callable[..., object]) -> Iterator[None]:
-    """Call `interrupt` as a signal handler if the block takes longer. Only in the main thread, and not on Windows."""
+class CpuLimitExceeded(BaseException):
+    """A call was interrupted. It is no `Exception`, so that the interrupted code does not handle it."""
+
+
+class _CpuLimit:
+    def __init__(self, seconds: float) -> None:
+        self.seconds_left = seconds
+        self._checked_at = time.thread_time()
+
+    def call_function(self, function: Callable[[], T]) -> T:
+        """Mark the part of the stack that may be interrupted."""
+        return function()
+
+    def handle_signal(self, _number: int, frame: "FrameType | None") -> None:
+        elapsed = time.thread_time() - self._checked_at
+        self._checked_at += elapsed
+        while frame is not None and not frame.f_code.co_filename.startswith("<frozen importlib"):
+            if frame.f_code is _CpuLimit.call_function.__code__:
+                self.seconds_left -= elapsed
+                if self.seconds_left < 0:
+                    raise CpuLimitExceeded
+            frame = frame.f_back
+
+
+def call_with_cpu_limit(function: Callable[[], T], seconds: float) -> T:
+    """Call a function, and raise CpuLimitExceeded if it takes longer. Only in the main thread, and not on Windows.
+
+    Python code and regular expressions are interrupted. Imports are neither interrupted nor counted. Do not nest calls.
+    """
     import signal
     import threading
 
     if sys.platform != "win32" and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGVTALRM, interrupt)
-        signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
+        limit = _CpuLimit(seconds)
+        signal.signal(signal.SIGVTALRM, limit.handle_signal)
+        signal.setitimer(signal.ITIMER_VIRTUAL, CPU_CHECK_INTERVAL, CPU_CHECK_INTERVAL)
         try:
-            yield
+            return limit.call_function(function)
         finally:
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-    else:
-        yield
+            if limit.seconds_left < 0:  # a native library may have replaced the exception with its own
+                raise CpuLimitExceeded
+    return function()
 
 
 def read_open_file_limits() -> tuple[int | None, int | None]:

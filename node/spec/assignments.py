@@ -16,7 +16,7 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.sites import Assignment
 from collect_node.schema.spec import TASK_NAME, PlacementSpec, PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
-from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.check import CheckedSpec, SpecChecker, limit_effort
 from node.spec.connections import extract_options, list_requests, make_connection_key
 from node.spec.effective import get_program_name
 from node.spec.functions import DIGEST_MARK
@@ -68,7 +68,8 @@ def check_assignment(
         if DIGEST_MARK not in offer or may_run_program(policy, offer.rpartition(DIGEST_MARK)[0])
     )
     context = msgspec.structs.replace(context, connections=allowed, nodes=frozenset(placement.nodes), programs=offers)
-    checked = SpecChecker(registry, context, tenants={UPSTREAM: policy}, assigned=True).check_task_object(table)
+    checker = SpecChecker(registry, context, tenants={UPSTREAM: policy}, assigned=True)
+    checked = limit_effort(lambda: checker.check_task_object(table))
     _raise_problems(_check_source(checked.spec, policy, registry, context))
     return checked
 

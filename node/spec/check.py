@@ -3,17 +3,26 @@
 Durations, sizes and rates become numbers first. A correct task then needs one typed conversion and the rules. If that
 fails, each field is converted separately and the rules run on the fields that could be read. So one answer lists every
 error.
+
+A check runs the parsers of many plugins and libraries, and the size of a task does not bound their effort. So a check
+is interrupted when it takes too long, and a sender of many slow checks must wait between them.
+
+Three kinds of work need a limit on the size of their input as well: a call of native code, which cannot be interrupted;
+work that fills the memory quickly; and work that nodes repeat for a stored task.
 """
 
 import asyncio
 import dataclasses
+import itertools
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
 
 import msgspec
 
+from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
 from collect_node.plugin import PluginOptions, SinkTraits, Source, Transform
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.options import PluginUsage
@@ -57,15 +66,22 @@ from plugins.registry import Registry
 from plugins.site_buffer import BUFFER_SINK
 
 S = TypeVar("S", bound=msgspec.Struct)
+T = TypeVar("T")
 EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
+MAX_SIMILAR_BYTES = 2048
+"""Longest task that is checked against a `SpecCache`. That check has no limit on its time."""
 MAX_MATCHED_LENGTH = 256
 """Characters up to which a sink's path is matched against a source's pattern. Longer ones could hold up the node, so
 only their folders are compared.
 """
 MAX_DEPTH = 100
 """Maximum nesting of tables and lists. Stewards and plugins walk through options recursively."""
+MAX_CPU_SECONDS = 2.0
+"""For one check. Most tasks need a millisecond, and one with 500 computed columns less than a second."""
+BURST_SECONDS = 0.25
+"""For how long checks may follow each other without a pause."""
 _STREAMS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "streams")
 _STEPS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "steps")
 _ENCODER = msgspec.json.Encoder(order="deterministic")
@@ -75,6 +91,36 @@ _LATE_COMMITS = (
     "incremental.lag: the source cannot see open transactions, so a row that is committed after one with a higher "
     'cursor value may never be collected; set lag to the duration of your longest transaction, such as "5m"'
 )
+
+
+def limit_effort(check: Callable[[], T]) -> T:
+    """Call a function that changes no shared state. Raises InvalidSpec if it takes too long."""
+    try:
+        return call_with_cpu_limit(check, MAX_CPU_SECONDS)
+    except CpuLimitExceeded:
+        message = f"takes more than {MAX_CPU_SECONDS:g} s of CPU time to check"
+        remedy = "use fewer or shorter options, expressions and patterns, or split the task into several"
+        raise InvalidSpec([ProblemItem(pointer="", message=message, remedy=remedy)]) from None
+
+
+class CheckQueue:
+    """Runs the checks of one tenant in turn, and leaves at least half of the loop's time to other work."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._rested_at = 0.0
+        """When the loop will have been free for as long as the checks have taken."""
+
+    async def run_check(self, check: Callable[[], T]) -> T:
+        """Wait for a turn, and then do as `limit_effort`."""
+        async with self._lock:
+            if (pause := self._rested_at - time.monotonic()) > BURST_SECONDS:
+                await asyncio.sleep(pause)
+            started_at = time.monotonic()
+            try:
+                return limit_effort(check)
+            finally:
+                self._rested_at = max(self._rested_at, started_at) + 2 * (time.monotonic() - started_at)
 
 
 class CheckedSpec(msgspec.Struct, frozen=True):
@@ -105,7 +151,7 @@ class SpecCache(msgspec.Struct, frozen=True):
 
     def check_similar_task(self, text: bytes) -> CheckedSpec | None:
         """Check a task of the same shape. Returns None if it needs the full check, as with a path or a secret."""
-        parsed = self.shape.parse_source(text)
+        parsed = self.shape.parse_source(text) if len(text) <= MAX_SIMILAR_BYTES else None
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
         source = parsed[0]
@@ -116,8 +162,8 @@ class SpecCache(msgspec.Struct, frozen=True):
         has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
         if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
             return None
-        large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
-        return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
+        is_deep = text.count(b"[") + text.count(b"{") > MAX_DEPTH
+        return None if has_references or is_deep else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
 
 
 class SpecChecker:
@@ -138,7 +184,8 @@ class SpecChecker:
         assigned: bool = False,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
-        self._previous: SpecCache | None = None
+        self.previous: SpecCache | None = None
+        """For tasks that are similar to the last line."""
         self._tenants = tenants
         self._token_tenant = own
         self._assigned = assigned
@@ -183,10 +230,10 @@ class SpecChecker:
 
     def check_line(self, line: bytes) -> CheckedSpec:
         """Check a task given as JSON text, reusing the result for the previous line. Raises InvalidSpec."""
-        if self._previous is not None and (checked := self._previous.check_similar_task(line)) is not None:
+        if self.previous is not None and (checked := self.previous.check_similar_task(line)) is not None:
             return checked
         checked = self._check_task_json(line)
-        self._previous = self._build_cache(line, checked)
+        self.previous = self._build_cache(line, checked)
         return checked
 
     def build_lasting_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
@@ -237,14 +284,17 @@ class SpecChecker:
         """Check a task that may have `sinks`. Returns a task for each of them. Raises InvalidSpec with every error."""
         return [checked for checked in self._check_each_sink(value) if checked is not None]
 
-    async def check_file_async(self, value: Any) -> list[CheckedSpec]:
-        """Check as `check_file` does, but yield to the event loop between sinks: each repeats the whole check."""
-        results: list[CheckedSpec | None] = []
-        for checked in self._check_each_sink(value):
-            results.append(checked)
+    async def check_file_async(self, value: Any, queue: CheckQueue) -> list[CheckedSpec]:
+        """Check as `check_file` does, on the event loop of a node. Each sink repeats the whole check, in a new turn."""
+        specs: list[CheckedSpec] = []
+        results = self._check_each_sink(value)
+        while step := await queue.run_check(lambda: [*itertools.islice(results, 1)]):
+            specs += [checked for checked in step if checked is not None]
             if isinstance(value, dict) and "sinks" in value:
                 await asyncio.sleep(0)
-        return [checked for checked in results if checked is not None]
+            elif specs:
+                break
+        return specs
 
     def _check_each_sink(self, value: Any) -> Iterator[CheckedSpec | None]:
         """Yield the task of each sink, or None if it is invalid. Raises InvalidSpec after the last one."""

@@ -4,16 +4,15 @@ A page is parsed once, as a browser would. For XPath that tree is copied element
 same document and can be mixed freely.
 """
 
-import contextlib
 import functools
 import itertools
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node.platform.processes import limit_cpu_seconds
+from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
 from collect_node.plugin import Permanent, Record
 from plugins.web.options import CrawlOptions, is_url_pattern
 from plugins.web.selectors import AnySelector, FieldSelector, expand_selector, is_xpath, split_attribute
@@ -165,21 +164,17 @@ def _match_regex(regex: str, values: Iterator[Any], limit: int | None) -> Iterat
     except re.error as error:
         raise _build_selector_error(regex, error) from None
     for value in values:
-        with _limit_regex_time(regex):
-            matches = [] if value is None else list(itertools.islice(pattern.finditer(str(value)), limit))
+        matches = [] if value is None else _list_matches(pattern, str(value), limit)
         for match in matches:
             yield next((group for group in match.groups() if group is not None), match[0])
 
 
-@contextlib.contextmanager
-def _limit_regex_time(regex: str) -> Iterator[None]:
-    """The module `re` has no timeout, but it runs the handlers of signals while it matches."""
-
-    def interrupt(*_: object) -> NoReturn:
-        raise _build_selector_error(regex, TimeoutError(f"it takes more than {MAX_REGEX_SECONDS:g} s for one text"))
-
-    with limit_cpu_seconds(MAX_REGEX_SECONDS, interrupt):
-        yield
+def _list_matches(pattern: re.Pattern[str], text: str, limit: int | None) -> list[re.Match[str]]:
+    try:
+        return call_with_cpu_limit(lambda: list(itertools.islice(pattern.finditer(text), limit)), MAX_REGEX_SECONDS)
+    except CpuLimitExceeded:
+        error = TimeoutError(f"it takes more than {MAX_REGEX_SECONDS:g} s for one text")
+        raise _build_selector_error(pattern.pattern, error) from None
 
 
 def _build_selector_error(selector: str, error: Exception) -> Permanent:

@@ -6,6 +6,7 @@ key plus the group's number, so resending the same body through any node yields 
 
 import asyncio
 import contextlib
+import functools
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
 
@@ -20,7 +21,7 @@ from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.problems import Refused, build_refusal, build_validation_error
 from node.services.tasks.submit import Durability, Force, TaskSubmits
-from node.spec.check import CheckedSpec
+from node.spec.check import MAX_SIMILAR_BYTES, CheckedSpec
 from node.spec.problems import InvalidSpec
 
 GROUP_SIZE = 500
@@ -35,8 +36,6 @@ BATCH_TIMEOUT = 300.0
 """Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
 LINES_PER_YIELD = 50
 """Lines that are checked in one turn of the loop: about 2 ms."""
-LONG_LINE = 2048
-"""Bytes above which a line gets a turn of its own, because the effort of a check grows with the size."""
 MAX_GROUPS_IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 MAX_CONCURRENT_SUBMITS = 64
@@ -53,6 +52,7 @@ class BulkSubmit:
     ) -> None:
         self._tasks = tasks
         self._checker = tasks.build_checker(own)
+        self._queue = tasks.check_queues[own]
         self._key = key
         self._durability = durability
         self._force = force
@@ -69,11 +69,14 @@ class BulkSubmit:
         self._ids.extend([None] * len(lines))
         checked: list[tuple[int, CheckedSpec]] = []
         for index, line in enumerate(lines, start):
-            if index % LINES_PER_YIELD == 0 or len(line) > LONG_LINE:
+            if index % LINES_PER_YIELD == 0 or len(line) > MAX_SIMILAR_BYTES:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
             if line.strip():
                 try:
-                    checked.append((index, self._checker.check_line(line)))
+                    cache = self._checker.previous
+                    if cache is None or (spec := cache.check_similar_task(line)) is None:
+                        spec = await self._queue.run_check(functools.partial(self._checker.check_line, line))
+                    checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
                     await asyncio.sleep(0)  # an invalid line may take as long as many good ones

@@ -61,9 +61,10 @@ from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
-from node.services.tasks.submit import TaskSubmits
+from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.source_slots import SourceReleases
 from node.spec import credentials
+from node.spec.check import limit_effort
 from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options
@@ -81,7 +82,7 @@ from node.spec.streams import (
     selects_stream,
 )
 from node.spec.tenant_grants import UPSTREAM
-from plugins.registry import Registry
+from plugins.registry import Registry, UnknownPlugin
 from sharding.ids import parse_task_id
 from state import merge
 from state.commands import (
@@ -581,6 +582,8 @@ class TaskChanger:
         options = call.arguments
         state = reader.get_state()[0]
         commands: list[Command]
+        if options.spec:
+            _require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
         if options.reload and call.action == "run" and reader.effective.spec.sites is None:
             return _reload_task(reader, options, run_key, self._registry)
         match call.action:
@@ -697,6 +700,12 @@ def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     return (HISTORY_WARNING if _keeps_history(after, registry) else STARTS_OVER_WARNING).format(changed)
 
 
+def _require_comparable_rules(before: TaskSpec, after: TaskSpec, registry: Registry) -> None:
+    """Raise Refused if the `[streams]` of an edit take too long to compare. Its losses and warnings depend on that."""
+    with refuse_invalid_spec(), contextlib.suppress(UnknownPlugin):  # the edit may remove it
+        limit_effort(lambda: list_changed_rules(before, after, registry))
+
+
 def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) -> list[str]:
     """Warn of each table in `[streams]` that has changed in more than `skip`, unless the edit adds it to the task."""
     source = registry.find_source(before.source["plugin"]) or Source
@@ -800,7 +809,7 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
     if position := find_change_position(reader.live_task):
         names = set(position.tables)
     for pattern in options.streams:
-        if not any(matches_stream(pattern, name) for name in names):
+        if pattern not in names and not any(matches_stream(pattern, name) for name in names):
             hint = (
                 "`collect show TASK` lists its streams"
                 if names

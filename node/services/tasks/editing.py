@@ -26,7 +26,7 @@ from node.services.tasks.control import (
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.site_commands import require_same_kind
-from node.services.tasks.submit import TaskSubmits
+from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.spec import streams
 from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
@@ -62,8 +62,15 @@ class TaskEdits:
         require_same_kind(before, after)
         async with self._submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
-        if current.run is not None or before.sites is not None:
-            warnings += list_leftover_warnings(before, after, self._registry)
+        with refuse_invalid_spec():
+            queue = self._submits.check_queues[caller.tenant]
+            plan = await queue.run_check(lambda: self._build_plan(current, before, after, reload=reload))
+        options = ControlOptions(spec=checked.data, reload=reload)
+        losses = await self._losses.fetch_losses(current.id, "replace", options)
+        return msgspec.structs.replace(plan, warnings=[*warnings, *plan.warnings], losses=losses)
+
+    def _build_plan(self, current: Task, before: TaskSpec, after: TaskSpec, *, reload: bool) -> EditPlan:
+        has_run = current.run is not None or before.sites is not None
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
         effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]
@@ -76,14 +83,12 @@ class TaskEdits:
             )
         effects += self._describe_selection(before, after)
         effects += self._describe_timing(current, before, after)
-        options = ControlOptions(spec=checked.data, reload=reload)
         return EditPlan(
             revision=current.revision,
             changes=changes,
             effects=effects if changes else [],
-            warnings=warnings,
+            warnings=list_leftover_warnings(before, after, self._registry) if has_run else [],
             starts_over=bool(reloads) and not reload,
-            losses=await self._losses.fetch_losses(current.id, "replace", options),
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import uuid
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Literal
 
@@ -33,7 +34,7 @@ from node.services.tasks.losses import TaskLosses
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
-from node.spec.check import CheckedSpec, SpecCache, SpecChecker
+from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
 from node.spec.connections import extract_identity
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
@@ -122,6 +123,8 @@ class TaskSubmits:
         self._home_regions = home_regions
         self.roots = roots
         self.upstream = UpstreamReader(host, replicas)
+        self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
+        """By the tenant of the sender's token."""
         self._groups = GroupCommit(self._write_group)
         self._spec_cache: SpecCache | None = None
         """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
@@ -170,12 +173,13 @@ class TaskSubmits:
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
         with refuse_invalid_spec():
-            return await self.build_checker(own_tenant).check_file_async(task_file)
+            return await self.build_checker(own_tenant).check_file_async(task_file, self.check_queues[own_tenant])
 
     async def check_replacement(self, task_file: Any, own_tenant: str | None) -> CheckedSpec:
         """Check the spec that is to replace that of an existing task. Raises Refused."""
+        checker = self.build_checker(own_tenant)
         with refuse_invalid_spec():
-            spec = self.build_checker(own_tenant).check_task_object(task_file)
+            spec = await self.check_queues[own_tenant].run_check(lambda: checker.check_task_object(task_file))
         await self.run_service_checks([spec])
         return spec
 
@@ -189,7 +193,7 @@ class TaskSubmits:
             return [checked], False
         task_file = decode_task(request, body)
         with refuse_invalid_spec():
-            specs = await checker.check_file_async(task_file)
+            specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
         if is_json:
             self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
         return specs, "sinks" in task_file

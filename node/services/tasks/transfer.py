@@ -124,7 +124,8 @@ class HistoryTransfer:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
         if history.build_task().group.created_ms < self._host.settings.get_tenant_epoch(task.spec.tenant):
             raise ValueError("the task is older than the deletion of a tenant of that name; submit it there instead")
-        checked = self._submits.build_checker().check_line(task.raw)
+        checker = self._submits.build_checker()
+        checked = await self._submits.check_queues[None].run_check(lambda: checker.check_line(task.raw))
         if checked.spec.isolated != task.spec.isolated:
             raise ValueError("it isolates the tenant, and this task is not isolated; submit the task there instead")
         await self._submits.admit_tasks([checked])

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import ProblemItem
-from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
 from tests.node.fake_plugins import make_spec_context, registry
@@ -95,7 +95,7 @@ async def test_other_work_runs_between_the_checks_of_two_sinks() -> None:
         "sinks": {name: {"plugin": "discard"} for name in "xyz"},
     }
     checker = SpecChecker(Registry.from_entry_points(), make_spec_context())
-    checking = asyncio.create_task(checker.check_file_async(task))
+    checking = asyncio.create_task(checker.check_file_async(task, CheckQueue()))
     await asyncio.sleep(0)
     assert not checking.done()
     assert await checking == checker.check_file(task)
