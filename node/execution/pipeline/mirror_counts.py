@@ -15,9 +15,9 @@ import contextlib
 import math
 import operator
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
-from collect_node.plugin import Batch, Comparable, Permanent
+from collect_node.plugin import Batch, Comparable, Permanent, Retryable
 from collect_node.plugin.changes import CHANGE, RowCount, TableState
 from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.tables import choose_on_delete
@@ -31,6 +31,21 @@ RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""
 SAMPLE_ROWS = 1000
 """The rows that a check for an emptied copy counts in a table without new changes."""
+
+
+class MirrorUnavailable(Retryable):
+    """A temporary failure of the sink. It passes through the source, which has asked for a count."""
+
+
+@contextlib.asynccontextmanager
+async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
+    try:
+        async with open_copy(plugins, 0) as sink:
+            yield sink
+    except Retryable as error:
+        raise MirrorUnavailable(
+            str(error), after=error.after, give_up_after=error.give_up_after, code=error.code
+        ) from error
 
 
 def _deletes_rows(plugins: JobPlugins) -> bool:
@@ -77,7 +92,7 @@ async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) 
     """Return the rows of each table's copy that has more than `expected`, and whose next load would delete them."""
     grown = {}
     if expected and _deletes_rows(plugins):
-        async with open_copy(plugins, 0) as sink:
+        async with _open_mirror(plugins) as sink:
             for table, rows in expected.items():
                 stored = await _count_rows(plugins, sink, table) or 0
                 if sink is not None and stored > rows:
@@ -140,7 +155,7 @@ class MirrorCounts:
         new = [name for name, state in tables.items() if state.live and not (state.count or name in self._uncountable)]
         if not (new and self.deletes_rows):
             return
-        async with open_copy(self._plugins, 0) as sink:
+        async with _open_mirror(self._plugins) as sink:
             for table in new:
                 if (rows := await _count_rows(self._plugins, sink, table)) is None:
                     self._uncountable.add(table)
@@ -167,7 +182,7 @@ class MirrorCounts:
                 state.min_rows = 0
         if not names or self._is_locked or self._plugins.spec.expect.consumed:
             return []
-        async with open_copy(self._plugins, 0) as sink:
+        async with _open_mirror(self._plugins) as sink:
             return [name for name in names if sink is not None and await self._was_emptied(sink, name, tables[name])]
 
     async def _was_emptied(self, sink: Comparable, table: str, state: TableState) -> bool:

@@ -52,7 +52,7 @@ from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.pipeline.mask_keys import bind_solo_keys
 from node.execution.pipeline.mirror_alterations import MirrorAlterations
-from node.execution.pipeline.mirror_counts import MirrorCounts
+from node.execution.pipeline.mirror_counts import MirrorCounts, MirrorUnavailable
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.reserved_names import free_site_field
 from node.execution.pipeline.rewinds import check_rewind
@@ -134,6 +134,9 @@ class Pipeline:
                 return await self._run_attempt()
             except WriterFenced:
                 raise Retryable("another node has written this shard meanwhile", code="conflict") from None
+            except MirrorUnavailable:
+                self._step = self._sinks.step
+                raise
             except PositionMoved:
                 before = self._sinks.positions
                 await self._roll_back()
@@ -509,6 +512,7 @@ class Pipeline:
         await store_new_letters(0)
         await self._sinks.commit(Checkpoint(position, max_cursor=self.progress.pending_cursor), store_new_letters)
         if self._source is not None:
+            self._step = self._source_step
             await self._source.acknowledge(position)
         if self._stops is not None:
             self._stops.add_delivery_faults(self._sinks.list_stopped_tables())
