@@ -153,6 +153,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     batch_bytes: Annotated[Bytes | None, about("The size of a batch. By default 1 MiB.", "4MiB")] = None
 
 
+DEFAULT_ATTEMPTS = 9
+
+
 class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """When to try again after a temporary failure, such as a broken connection."""
 
@@ -161,9 +164,13 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         about("`fixed` keeps the delay, `linear` adds `delay` each time, `exponential` doubles it.", "fixed"),
     ] = "exponential"
     attempts: Annotated[
-        int,
-        about("Attempts without any progress before a shard fails, the first included.", 20, ge=1, le=1000),
-    ] = 9
+        Annotated[int, msgspec.Meta(ge=1, le=1000)] | None,
+        about(
+            f"Attempts without any progress before a shard fails, the first included. By default {DEFAULT_ATTEMPTS}, "
+            'but a task with `idle_timeout = "never"` that has worked once retries an outage without end.',
+            20,
+        ),
+    ] = None
     delay: Annotated[Seconds, about("The first delay.", "5s")] = 1.0
     max_delay: Annotated[Seconds, about("The longest delay.", "10m")] = 300.0
 

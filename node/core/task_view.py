@@ -272,7 +272,7 @@ class TaskReader:
             finished_at = None
             rate = None
         progress = 1.0 if state in GOOD_STATES else shards.compute_progress()
-        if state == "failed" or (state == "running" and self.effective.spec.source.get("idle_timeout") == "never"):
+        if state == "failed" or (state == "running" and self.effective.is_continuous):
             progress = None
         return Run(
             id=name,

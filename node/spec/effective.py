@@ -173,6 +173,11 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec.schedule is not None or bool(self.spec.after) or self.spec.sites is not None
 
     @property
+    def is_continuous(self) -> bool:
+        """Whether a run waits for new records without end."""
+        return self.spec.source.get("idle_timeout") == "never"
+
+    @property
     def current(self) -> TaskSpec:
         """The spec as it is now."""
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)

@@ -8,7 +8,6 @@ import msgspec
 
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plurals import format_count
-from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
@@ -26,13 +25,13 @@ from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.restarts import RESTARTED, should_restart_run
+from node.core.scheduling.retries import FailedAttempt
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.shards import OPEN_STATES, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask, TaskKey
-from node.core.scheduling.timing import compute_retry_delay
 from node.spec.companions import is_companion_name
 from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
@@ -382,13 +381,11 @@ class ResultRecorder:
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         shard.error = report.error
         shard.code = report.code
-        shard.count_failure(self.scheduler.now, throttled=report.give_up_after is not None)
-        retry = self.scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
+        failure = FailedAttempt(self.scheduler, task, shard, report)
+        failure.count()
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
-        if quarantined or _should_retry_shard(shard, report, retry, self.scheduler.now):
-            attempt = shard.throttled_attempts or shard.stalled_attempts or 1
-            exact = report.give_up_after is not None
-            delay = compute_retry_delay(retry, attempt, self.scheduler.rng, after=report.after, exact=exact)
+        if quarantined or failure.should_retry():
+            delay = failure.compute_delay()
             shard.release()
             shard.attempt += 1
             shard.retry_at = self.scheduler.now + delay
@@ -607,10 +604,3 @@ def _describe_failure(run: LiveRun) -> str:
     if not failed:
         return run.explain_publish_blocker()
     return f"{len(failed)} of {format_count(len(run.shards), 'shard')} failed: {failed[0].error}"
-
-
-def _should_retry_shard(shard: LiveShard, report: JobReport, retry: Retry, now: float) -> bool:
-    """Check whether a shard that failed gets another attempt."""
-    if report.give_up_after is not None:
-        return now - shard.stuck_since < report.give_up_after
-    return report.retryable and shard.stalled_attempts < retry.attempts

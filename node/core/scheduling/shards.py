@@ -34,7 +34,7 @@ class LiveShard:
     stalled_attempts: int = 0
     """Failed attempts in a row that did not advance the position."""
     throttled_attempts: int = 0
-    """Attempts since the last progress that ended because the source asked to wait."""
+    """Attempts since the last progress that ended because the source asked to wait, or in a tolerated outage."""
     stuck_since: float = 0.0
     _failed_position: Any = None
     position: Any = None

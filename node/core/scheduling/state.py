@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count
 
-from collect_node.schema.spec import PluginTable, Retry
+from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
@@ -67,6 +67,8 @@ class SchedulerState:
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
+        self.default_attempts = DEFAULT_ATTEMPTS
+        """For a retry policy without `attempts`."""
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
         self._released_slots: set[int] = set()

@@ -205,7 +205,7 @@ class LiveTask:
     @property
     def is_streaming(self) -> bool:
         """Whether a run without an end is reading. It can never succeed, so this must end an earlier failure."""
-        if self.run is None or self.effective.spec.source.get("idle_timeout") != "never":
+        if self.run is None or not self.effective.is_continuous:
             return False
         return any(shard.reached is not None for shard in self.run.shards.list_begun_shards())
 

@@ -7,6 +7,8 @@ phase. Repeating the same failed attempt is not progress. A run is not expected 
 - it follows a stream, and has committed everything that has arrived, or
 - it waits for a free place, and other runs in the mesh make progress and will free one.
 
+The outage of a continuous task is reported at once, because its run does not fail.
+
 The times are kept in memory, so they start again when a task moves to another steward.
 """
 
@@ -17,6 +19,7 @@ from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.retries import is_outage
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
@@ -31,6 +34,8 @@ from sharding.ids import TaskId
 
 MAX_REPORT_AGE_MS = 30_000
 """A job that waits for its source reports every second. A job that is stuck in a sink does not report."""
+RECOVERY_SECONDS = 15.0
+"""An outage is over when an attempt has lasted this long. An idle queue makes no checkpoint that would show it."""
 QUEUE_STUCK = "it waits for a free place, but no other run is about to free one"
 
 
@@ -81,7 +86,13 @@ class StallDetector:
         name = task.group.name or str(task.id)
         if reason := explain_blocked_task(self._core, task):
             yield _build_blocked_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
-        elif not task.desired.paused and (reason := self._explain_stall(task)):
+        elif task.desired.paused:
+            return
+        elif error := _find_outage(task):
+            cause = f"the {error.partition(':')[0]} is unavailable"
+            example = AlertExample(name, error[:MAX_TEXT_LENGTH], str(task.id))
+            yield Symptom(task.tenant, "stalled", cause, example, "critical")
+        elif reason := self._explain_stall(task):
             yield self._build_stall_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
 
     def check_group(self, group: BulkGroup) -> Iterator[Symptom]:
@@ -150,6 +161,17 @@ class StallDetector:
         cause = f"no progress: {normalize_error(example.text)}"
         example = AlertExample(example.name, text[:MAX_TEXT_LENGTH], example.task)
         return Symptom(tenant, "stalled", cause[:MAX_TEXT_LENGTH], example, tasks=tasks)
+
+
+def _find_outage(task: LiveTask) -> str | None:
+    """Return the error of a continuous task whose source or sink is unavailable. It begins with that plugin."""
+    if task.run is None or not task.effective.is_continuous:
+        return None
+    for shard in task.run.shards.list_begun_shards():
+        is_retried = read_wall_ms() < shard.retry_ms + RECOVERY_SECONDS * 1000
+        if is_retried and is_outage(shard.code) and shard.error.startswith(("source ", "sink ")):
+            return shard.error
+    return None
 
 
 def _build_blocked_symptom(tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:

@@ -52,7 +52,7 @@ def test_rates_durations_and_sizes_become_numbers() -> None:
         }
     )
     assert (spec.limits.rate, spec.limits.timeout, spec.limits.batch_bytes) == (10, 5400, 65536)
-    assert (spec.retry.strategy, spec.retry.delay, spec.retry.attempts) == ("fixed", 0.25, 9)
+    assert (spec.retry.strategy, spec.retry.delay, spec.retry.attempts) == ("fixed", 0.25, None)
 
 
 def test_equivalent_tasks_have_the_same_canonical_form() -> None:
@@ -64,7 +64,7 @@ def test_equivalent_tasks_have_the_same_canonical_form() -> None:
             "source": {"path": "in.csv", "plugin": "files"},
             "priority": 5,
             "limits": {},
-            "retry": {"attempts": 9, "delay": "1s"},
+            "retry": {"strategy": "exponential", "delay": "1s"},
             "tenant": "default",
             "errors": {"max": 10000},
         }

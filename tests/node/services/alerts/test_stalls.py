@@ -116,3 +116,11 @@ async def test_the_failure_of_a_stream_ends_when_it_reads_again(watch: StallScan
 async def test_a_very_low_rate_limit_is_no_stall(watch: StallScanner) -> None:
     watch.desk.submit(make_spec(mode="incremental", limits={"rate": 1 / 3600}))
     assert [await watch.scan_after_a_minute() for _ in MINUTES][-1] == {}
+
+
+async def test_the_outage_of_a_stream_is_reported_until_an_attempt_lasts(watch: StallScanner) -> None:
+    (task,) = watch.desk.submit(make_spec(**STREAM))
+    watch.desk.end_job(watch.desk.only_job("solo"), "failed", error="sink sql: down", code="unreachable", position=5)
+    assert await watch.scan_after_a_minute() == {task: "sink sql: down"}
+    watch.desk.end_job(watch.desk.only_job("solo"), "progress", position=5)
+    assert await watch.scan_after_a_minute() == {}

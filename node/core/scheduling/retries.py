@@ -1,0 +1,66 @@
+"""Decides whether a shard that has failed gets another attempt, and when.
+
+A continuous task has no next run that could make up for a failed one, and its source may keep a log for it. So once it
+has stored a checkpoint, it retries an outage without end, unless the user has set `attempts`. Before that, the cause
+may be a wrong address.
+"""
+
+from collect_node.schema.spec import Retry
+from node.core.protocol.jobs import JobReport
+from node.core.scheduling.run_start import iter_positions
+from node.core.scheduling.shards import LiveShard
+from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.task import LiveTask
+from node.core.scheduling.timing import compute_retry_delay
+
+TEMPORARY_CODES = ("unreachable", "timeout", "connection", "busy", "server", "worker-died", "http-429", "http-5")
+"""Beginnings of the codes of errors that go away by themselves."""
+_OUTAGE_CODES = (
+    *TEMPORARY_CODES, "disk-full", "http-408", "io", "retryable", "role", "secret-command", "sink-io", "sink-node-lost",
+    "store",
+)  # fmt: skip
+MAX_OUTAGE_BACKOFF = 6
+"""During an outage, the delay stops growing after this attempt: by default at 32 seconds."""
+
+
+def is_outage(code: str) -> bool:
+    """Check whether a retryable error with this code means that the source or a sink is unavailable."""
+    return code.startswith(_OUTAGE_CODES)
+
+
+class FailedAttempt:
+    """The failure of a shard under the retry policy of its task. Call `count` first."""
+
+    def __init__(self, scheduler: SchedulerState, task: LiveTask, shard: LiveShard, report: JobReport) -> None:
+        self._scheduler = scheduler
+        self._shard = shard
+        self._report = report
+        self._retry = scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
+        self._is_endless = (
+            report.retryable
+            and is_outage(report.code)
+            and self._retry.attempts is None
+            and task.effective.is_continuous
+            and (shard.position is not None or any(position is not None for _, position in iter_positions(task)))
+        )
+
+    def count(self) -> None:
+        """Count it. An outage that is retried without end uses up none of the attempts for other errors."""
+        is_wait = self._is_endless or self._report.give_up_after is not None
+        self._shard.count_failure(self._scheduler.now, throttled=is_wait)
+
+    def should_retry(self) -> bool:
+        if self._is_endless:
+            return True
+        if self._report.give_up_after is not None:
+            return self._scheduler.now - self._shard.stuck_since < self._report.give_up_after
+        attempts = self._retry.attempts or self._scheduler.default_attempts
+        return self._report.retryable and self._shard.stalled_attempts < attempts
+
+    def compute_delay(self) -> float:
+        """Return the seconds until the next attempt."""
+        exact = self._report.give_up_after is not None
+        attempt = self._shard.throttled_attempts if exact else self._shard.stalled_attempts or 1
+        if self._is_endless:
+            attempt = min(self._shard.throttled_attempts, MAX_OUTAGE_BACKOFF)
+        return compute_retry_delay(self._retry, attempt, self._scheduler.rng, after=self._report.after, exact=exact)

@@ -1,0 +1,61 @@
+"""Which failures are retried without end."""
+
+from typing import Any
+
+import pytest
+
+from collect_node.schema.spec import Retry
+from tests.node.core.harness import CoreHarness, make_spec
+
+CONTINUOUS: dict[str, Any] = {"source": {"plugin": "solo", "idle_timeout": "never"}, "mode": "incremental"}
+OUTAGE: dict[str, Any] = {"error": "down", "code": "unreachable", "position": 5}
+ENDLESS = 20
+
+
+@pytest.fixture
+def desk() -> CoreHarness:
+    desk = CoreHarness()
+    desk.set_members()
+    return desk
+
+
+def count_attempts(desk: CoreHarness, failure: dict[str, Any], *, seconds: float = 301) -> int:
+    """Fail each attempt, until none follows within the time."""
+    for attempt in range(1, ENDLESS + 1):
+        desk.end_job(desk.only_job("solo"), "failed", **failure)
+        desk.advance(seconds, pace=seconds)
+        if not desk.jobs:
+            return attempt
+    return ENDLESS
+
+
+@pytest.mark.parametrize(
+    ("spec", "failure", "attempts"),
+    [
+        ({}, {}, ENDLESS),
+        ({}, {"code": "http-503", "give_up_after": 60.0}, ENDLESS),
+        ({"retry": {"max_delay": 2}}, {}, ENDLESS),
+        ({"retry": {"attempts": 9}}, {}, 9),
+        ({"source": {"plugin": "solo"}}, {}, 9),
+        ({}, {"position": None}, 9),
+        ({}, {"code": "error"}, 9),
+        ({}, {"code": "server", "retryable": False}, 1),
+    ],
+)
+def test_only_a_continuous_task_that_has_worked_outlasts_an_outage(
+    desk: CoreHarness, spec: dict[str, Any], failure: dict[str, Any], attempts: int
+) -> None:
+    desk.submit(make_spec(**CONTINUOUS | spec))
+    assert count_attempts(desk, OUTAGE | failure) == attempts
+
+
+def test_the_limit_of_the_mesh_applies(desk: CoreHarness) -> None:
+    desk.core.scheduler.default_retry = Retry(attempts=3)
+    desk.submit(make_spec(**CONTINUOUS))
+    assert count_attempts(desk, OUTAGE) == 3
+
+
+def test_an_outage_keeps_the_delay_short_and_uses_up_no_attempts(desk: CoreHarness) -> None:
+    desk.submit(make_spec(**CONTINUOUS))
+    assert count_attempts(desk, OUTAGE, seconds=33) == ENDLESS
+    assert count_attempts(desk, OUTAGE | {"code": "error"}) == 9
