@@ -121,6 +121,15 @@ class Endpoints:
                 self._settings[f"{role}.password"] = completed.password
         raise AssertionError
 
+    async def is_disconnected(self) -> bool:
+        """Check whether the connection to the source or to the sink is lost."""
+        try:
+            for db in (self.source, self.sink):
+                await db.fetch_rows("SELECT 1")
+        except Retryable:
+            return True
+        return False
+
     async def open_connection(self, role: str = "sink") -> Database:
         """Open a further connection, which the caller closes."""
         return await connect_database(self._contexts[role], target="migration" * (role == "sink"), pooled=False)

@@ -26,6 +26,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyResult
 from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments
+from node.cli.copy.messages import CopyFailed
 from node.cli.failures import CommandError
 from node.cli.migrate.report import print_event
 from plugins.migration.watching import to_log_order
@@ -134,7 +135,11 @@ class CopyEngine:
         async with self.start_copy(arguments, name) as child:
             result = await child.wait()
         if result.state != "succeeded":
-            raise CommandError(_explain_failure(result))
+            raise _build_failure(result)
+
+
+def _build_failure(result: CopyResult) -> CopyFailed:
+    return CopyFailed(_explain_failure(result), result.error.code if result.error else "")
 
 
 def _explain_failure(result: CopyResult) -> str:
@@ -164,7 +169,7 @@ class MirrorProgress:
         """Check whether all tables are loaded. Raises CommandError if the child has ended, or has stopped a table."""
         self._child.show_retries()
         if self._child.has_ended:
-            raise CommandError(_explain_failure(await self._child.wait()))
+            raise _build_failure(await self._child.wait())
         positions = [position for position in await self._read_positions() if position.at >= self._child.started_at]
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables

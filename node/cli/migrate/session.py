@@ -11,7 +11,7 @@ import msgspec
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.losses import Loss
-from node.cli.copy.messages import translate_message
+from node.cli.copy.messages import CopyFailed, translate_message
 from node.cli.copy.session import run_until_signal
 from node.cli.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.cli.inputs import confirm_losses
@@ -98,7 +98,14 @@ class MigrationSession:
             if self._arguments.dry_run:
                 await self._show_plan()
             elif await self._lock_sink():
-                await self._work_on_migration()
+                try:
+                    await self._work_on_migration()
+                except CopyFailed as error:
+                    # A copy of which only some tables have failed has no code.
+                    is_lost = not error.reason and await self._endpoints.is_disconnected()
+                    if is_lost or error.reason in ("unreachable", "busy"):
+                        raise Retryable(str(error)) from None
+                    raise
 
     def report_failure(self, message: str, code: int) -> int:
         """Print an error with the ways to go on, and return the exit code."""

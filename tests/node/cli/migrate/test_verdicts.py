@@ -243,3 +243,19 @@ def test_mariadb_gets_its_keys_and_triggers_back(mariadb: str, follows: bool) ->
         assert sink.fetch_rows(query.format(topics="Topics")) == source.fetch_rows(query.format(topics="Topics"))
     assert len(sink.fetch_rows("SHOW TABLES")) == 3
     assert sink.fetch_rows("INSERT INTO posts (body) VALUES ('a') RETURNING body") == [{"body": "A"}]
+
+
+@pytest.mark.campaign
+def test_a_live_migration_outlasts_a_copy_that_cannot_connect(postgresql_logical: str) -> None:
+    source = create_database(postgresql_logical, SHOP)
+    sink = create_sink(postgresql_logical)
+    limit = f"ALTER DATABASE {sink.rpartition('/')[2]} CONNECTION LIMIT"
+    with start_migration(source, sink, "--follow") as migration:
+        migration.wait_for(lambda: "Loading " in migration.read_text())
+        run_psql(source, f"{limit} 0")
+        migration.wait_for(lambda: "retrying: sink" in migration.read_text())
+        run_psql(source, f"{limit} -1")
+        migration.wait_until_ready()
+        assert read_report(source, sink, "--cut-over").verdict == "safe to switch"
+        migration.wait_for_end(0)
+    assert dump_database(sink) == dump_database(source)
