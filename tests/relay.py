@@ -13,6 +13,7 @@ class Relay:
     def __init__(self, url: str) -> None:
         self.url, self._port, self.open = url, URL(url).port, True
         self.target = url
+        self.refused = 0
         self._writers: list[asyncio.StreamWriter] = []
 
     async def __aenter__(self) -> Self:
@@ -30,6 +31,7 @@ class Relay:
             writer.close()
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.refused += not self.open
         with contextlib.suppress(OSError), contextlib.closing(writer):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._port)
             self._writers += [writer, far_writer]

@@ -48,6 +48,7 @@ from node.core.change_view import collect_mirror_counts, find_change_position
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.past import hash_request
+from node.core.scheduling.retries import TEMPORARY_CODES, is_outage
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots
@@ -69,8 +70,6 @@ POLL_INTERVAL = 0.2
 """Seconds between two updates of the progress bars. The end of a run is noticed at once."""
 FATAL_CODES = ("disk-full", "credentials")
 """A node retries these errors, because an operator may remove the cause. A command reports them at once."""
-TEMPORARY_CODES = ("unreachable", "timeout", "connection", "busy", "server", "worker-died", "http-429", "http-5")
-"""Beginnings of the codes of errors after which the next call continues the copy."""
 INSPECT_ATTEMPTS = 4
 """For a server that answers, but asks to come back later."""
 RESUMED_WARNING = (
@@ -510,7 +509,8 @@ class Copier:
                 task = describe_with_streams(reader)
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
-                bars.update(task, next((error.reason for error in errors if error.retry_at), ""))
+                retried = reader.live_run.find_retried_shard() if reader.live_run else None
+                bars.update(task, retried.error if retried and retried.retry_ms else "")
                 if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
                 if task.state in TERMINAL:
@@ -527,11 +527,18 @@ class Copier:
     async def _wait_for_progress(self, task: Task) -> None:  # noqa: ARG002 -- for subclasses
         await wait_for_change(self._node.changed, POLL_INTERVAL)
 
+    @property
+    def _is_following(self) -> bool:
+        """Whether the copy has caught up once, and now waits for changes."""
+        return False
+
     def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
         if problem := self._node.health.explain_disk_problem():
             return CopyFailed(f"the state cannot be saved: {problem}; free some space", "disk-full")
         if task.state == "paused" or (task.reason or "").startswith(NO_NODE):
             return CopyFailed(task.reason or "the copy cannot run", "worker-died")
+        if self._is_following:
+            errors = [(code, reason) for code, reason in errors if not is_outage(code)]
         has_begun = task.run is not None and task.run.records.read > 0
         # The inspection has connected to the source and to such sinks, so their addresses are right.
         sinks = [sink["plugin"] for sink in self._job.task.spec.sink]

@@ -187,6 +187,10 @@ class Follower(Copier):
                 self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
 
     @property
+    def _is_following(self) -> bool:
+        return self._continues or (self._display is not None and self._display.loaded is not None)
+
+    @property
     def _has_temporary_slot(self) -> bool:
         return bool(self._job.task.spec.source.get("temporary_slot"))
 

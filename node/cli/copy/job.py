@@ -58,8 +58,6 @@ MESH_KEYS = (
 """The keys of a task file that mean something only in a mesh."""
 SMALL_FILE_BYTES = 1 << 20
 """One worker reads such a file in less time than another needs to start."""
-RETRY = {"attempts": 5}
-"""With the default delays, a copy outlasts a failure of 15 seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +128,7 @@ def prepare_jobs(
     """Check the task, and return a job for each of its `sinks`. `piped`: holds standard input. Raises UsageError."""
     config = _build_config(draft)
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
-    table = {"name": "copy", "retry": dict(RETRY)} | table
+    table = {"name": "copy"} | table
     _export_secrets(draft)
     source = table.get("source")
     sinks = _list_sinks(table)

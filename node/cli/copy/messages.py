@@ -65,7 +65,7 @@ _ARGUMENT_REWRITES: list[tuple[str, str | Callable[[re.Match[str]], str]]] = [
     (r"has no stream ('.*'), which \[streams\] names", r"has no table \1"),
     (r"no stream has the field ('.*'); correct it in \[incremental\]", r"--incremental: no table has \1"),
     (r"leave out key, or take a sink that can upsert, such as sqlite", "leave out --key, or copy into a database"),
-    (r"; remove temporary_slot$", "; add --keep-slot"),
+    (r"\bremove temporary_slot$", "add --keep-slot"),
     (r"\bset key\b( in \[sink\])?", "set --key"),
     (r'add key = \["..."\]', "add --key"),
 ]  # fmt: skip

@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 
 INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""
+ATTEMPTS = 5
+"""With the default delays, a copy outlasts a failure of 15 seconds."""
 
 
 async def wait_for_change(changed: asyncio.Event, seconds: float) -> None:
@@ -138,6 +140,7 @@ class PrivateNode(LocalNode):
         self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
         self._open_storage(start)
         self.core.scheduler.mesh_id = PRIVATE_MESH_ID
+        self.core.scheduler.default_attempts = ATTEMPTS
         self.url = ""
         self._runner = await self._start_runner(stack)
         self.health = self._create_health()

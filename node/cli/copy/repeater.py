@@ -6,10 +6,11 @@ import time
 
 from collect_node.schema.tasks import Task
 from node.cli.copy.arguments import FILE_PLUGINS
-from node.cli.copy.copier import TEMPORARY_CODES, Copier
+from node.cli.copy.copier import Copier
 from node.cli.copy.follower import StatusDisplay
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.report import ProgressBars
+from node.core.scheduling.retries import is_outage
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectJob
 from node.spec.addresses import LAKE_FORMATS
@@ -33,6 +34,8 @@ class Repeater(Copier):
 
     _display: RepeatDisplay | None = None
     _printed: frozenset[str] = frozenset()
+    _failures = 0
+    """Questions in a row that the source has not answered."""
 
     async def copy(self) -> None:
         try:
@@ -41,12 +44,23 @@ class Repeater(Copier):
             if self._display is None:
                 raise
 
+    @property
+    def _is_following(self) -> bool:
+        return self._display is not None
+
     async def _copy_streams(self) -> None:
-        await super()._copy_streams()
+        try:
+            await super()._copy_streams()
+            outcome = f"Caught up: {self.result.rows:,} rows. Following; press Ctrl-C to stop."
+        except CopyFailed as error:
+            run = self._node.open_task().describe_task().run if self._has_begun else None
+            if not (run and run.records.written and self._should_retry(error)):
+                raise
+            outcome = f"retrying: {error}"
         is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
         with RepeatDisplay(is_terminal=is_terminal) as self._display:
             self._print_problems(self._display)
-            self._display.print_event(f"Caught up: {self.result.rows:,} rows. Following; press Ctrl-C to stop.")
+            self._display.print_event(outcome)
             while True:
                 await self._follow_source(self._display)
 
@@ -63,16 +77,24 @@ class Repeater(Copier):
                 pause = self._choose_pause()
             display.print_retry("")
         except CopyFailed as error:
-            if not error.reason.startswith(TEMPORARY_CODES):
+            if not self._should_retry(error):
                 raise
             display.print_retry(str(error))
         self._print_problems(display)
         await asyncio.sleep(max(0.0, started + pause - time.monotonic()))
 
+    def _should_retry(self, error: CopyFailed) -> bool:
+        """Retry an outage without end, unless the user has set a limit. A failed run has reached that limit."""
+        attempts = self._job.task.spec.retry.attempts
+        has_attempts = attempts is None or 0 < self._failures < attempts
+        return has_attempts and is_outage(error.reason) and not self._is_abandoned
+
     async def _measure_backlog(self) -> dict[str, int]:
         report = await self._node.inspect_task(BacklogJob.from_task(self._node.open_task().live_task))
         if report.state != "done":
+            self._failures += 1
             raise CopyFailed(report.error, report.code)
+        self._failures = 0
         return BacklogJob.read_result(report)
 
     async def _copy_backlog(self, backlog: dict[str, int]) -> None:

@@ -74,6 +74,7 @@ WARMUP_TIMEOUT = 60.0
 """Seconds."""
 _LOGIN_CODES = ("credentials", "access", "http-401")
 """The errors with which a database, a store or an API refuses a password."""
+_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again; to avoid that, remove temporary_slot"
 _ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 
 
@@ -427,6 +428,9 @@ class JobRun:
         if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
             fields["retryable"] |= self._pipeline.progress.has_read_records or self.job.attempt > 1
+        has_position = self._pipeline is not None and self._pipeline.progress.position is not None
+        if has_position and fields["retryable"] and self.plugins.spec.source.get("temporary_slot"):
+            fields["error"] += f"; {_SLOT_LOST}"
         return fields
 
     async def _close_plugins(self) -> None:

@@ -16,10 +16,14 @@ from node.cli.tasks.show import format_task
 from tests.docs.tasks import TASKS
 from tests.node.cli.copy.conftest import _home, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.cli.copy.test_outages import FAST_RETRIES
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.cli.migrate.conftest import dump_database
 from tests.plugins.databases import query_file
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.kafka.test_source import make_rows
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
+from tests.relay import Relay
 from tests.scenarios.mesh import Mesh, wait_until
 
 __all__ = ["_home"]
@@ -130,3 +134,24 @@ def test_the_first_run_names_the_keys_and_headers_that_it_leaves_out(kafka: str)
     assert len(read_result(topic.url, "values.db").warnings) == 2
     send_message()
     assert read_result(topic.url, "values.db").warnings == []
+
+
+@pytest.mark.campaign
+async def test_following_outlasts_an_outage_during_its_first_run(kafka: str, postgresql: str) -> None:
+    topic = ScratchTopic(kafka)
+    topic.send([{"id": number, "note": "planted"} for number in range(300)])
+    copy = create_database(postgresql)
+    loop = asyncio.get_running_loop()
+    options = ("--sink-table", "t", "--set", "limits.rate=20", "--set", "limits.batch_records=10", *FAST_RETRIES)
+
+    def follow_through_outage() -> None:
+        with follow_source(topic.url, relay.url, *options, ready=""):
+            wait_for(lambda: any("planted" in line for line in dump_database(copy)))
+            loop.call_soon_threadsafe(relay.cut)
+            wait_for(lambda: "retrying: sink" in LOG.read_text())
+            relay.open = True
+            wait_for(lambda: run_psql(copy, "SELECT 1 FROM pg_tables WHERE tablename = 't'"))
+            wait_for(lambda: run_psql(copy, "SELECT count(*), count(DISTINCT id) FROM t") == ["300|300"])
+
+    async with Relay(copy) as relay:
+        await asyncio.to_thread(follow_through_outage)
