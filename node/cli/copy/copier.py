@@ -6,6 +6,7 @@ is written, and shows whose data the destinations hold. Then the copy does one o
     continue    The state has an unfinished run, and the destinations still belong to it.
     run again   The copy adds to its earlier result: it is incremental, or it upserts or appends.
     start over  Its run gets a generation above that of every destination, so publishing it replaces their content.
+                An upsert stays in their generation instead: it reads all rows, and keeps the others.
 
 Invariant: the data that `losses` lists is replaced only after a confirmation, by a publish.
 """
@@ -37,7 +38,15 @@ from node.cli.copy.job import (
     locate_endpoint,
     remove_state,
 )
-from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
+from node.cli.copy.losses import (
+    MIXED_GENERATIONS,
+    CopyIntent,
+    Risk,
+    explain_reload_obstacle,
+    has_mixed_generations,
+    list_losses,
+    list_upserted_tables,
+)
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import PrivateNode, wait_for_change
 from node.cli.copy.receipts import Receipt, write_receipt
@@ -49,15 +58,18 @@ from node.core.protocol.jobs import PRIVATE_MESH_ID, JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.past import hash_request
 from node.core.scheduling.retries import TEMPORARY_CODES, is_outage
+from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
 from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
+from node.execution.pipeline.sink_check import hash_transforms
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
+from node.spec.effective import deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
@@ -75,6 +87,10 @@ INSPECT_ATTEMPTS = 4
 RESUMED_WARNING = (
     "rows that were read before the interruption are as they were then; "
     "if the source has changed since, repeat the command to copy everything again"
+)
+RELOADED_WARNING = (
+    "this command has no cursor for the rows in the sink, so it has read all rows and updated them by key; "
+    "rows that the source does not have were kept{}; to remove them, empty the table and add --full-refresh"
 )
 UNPRINTED_WARNING = (
     "the previous call could not print all of its rows, so the output repeats them; they are not counted"
@@ -113,6 +129,7 @@ class Copier:
         self._node = PrivateNode(configure_node(job), registry, job.task, job.origin)
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
+        self._follows = source.captures_changes
         self._is_replayable = source.replayable
         self._reads_offsets = issubclass(source, ReadsOffsets) and self._is_incremental
         self._compares_runs = source.compares_runs and job.spool is None
@@ -307,7 +324,7 @@ class Copier:
         """Go on from the state of the last call, whose task still owns the destinations."""
         job = self._job
         task = reader.describe_task()
-        self._confirm_losses(replaces=False)
+        self._confirm_losses(replaces=False, starts_over=False)
         if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
@@ -427,7 +444,7 @@ class Copier:
         if refreshed == [""]:
             await self._start_over()
         else:
-            upserts = any(sink.table.get("mode") == "upsert" for sink in self._list_sinks())
+            upserts = any(sink.upserts for sink in self._list_sinks())
             self.result.overlaps |= upserts and self._job.task.spec.incremental is not None
             run = StartRun(self._name_run("run"), streams=tuple(refreshed or ()))
             await self._node.write_commands([*self._abandon_open_run(), self._accept_new_names(run)])
@@ -437,12 +454,16 @@ class Copier:
         job = self._job
         node = self._node
         generations = {sink.generation for sink in self._list_sinks()}
+        keeps_rows = self._should_keep_upserted_rows()
         means_to_replace = self._options.full_refresh or not job.adds_records
         means_to_replace |= self._is_incremental and not self._options.reload
-        replaces = means_to_replace or has_mixed_generations(self._list_sinks())
+        replaces = not keeps_rows and (means_to_replace or has_mixed_generations(self._list_sinks()))
         self._confirm_losses(replaces=replaces, means_to_replace=means_to_replace)
-        if replaces and any(sink.content.is_foreign for sink in self._list_sinks()):
-            await self._inspect_task(InspectJob(take_over=True))
+        if any(sink.content.is_foreign and (replaces or sink.is_always_replaced) for sink in self._list_sinks()):
+            await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
+        if keeps_rows and self._is_incremental and not self._options.reload:
+            deletes = any(map(deletes_rows, job.task.spec.sink))
+            self.result.warnings.append(RELOADED_WARNING.format(" despite on_delete" if deletes else ""))
         if (reader := node.find_task()) is None:
             await node.submit_task()
             if not any(
@@ -454,10 +475,52 @@ class Copier:
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, generation=generation - current)
-        if self._options.reload and not replaces:
+        if (self._options.reload or self._is_incremental) and not replaces:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
+
+    def _should_keep_upserted_rows(self) -> bool:
+        """Decide whether a start-over updates existing rows by key. Raises UsageError if it must do so, but cannot.
+
+        It must if the user has stated the upsert, or if the rows are of another source.
+        """
+        tables = list_upserted_tables(self._list_sinks())
+        if not tables or self._options.full_refresh or self._follows:
+            return False
+        own = (self._node.request, hash_request(PRIVATE_MESH_ID, self._job.other_origin))
+        is_stated = self._options.reload or any(sink.get("mode") == "upsert" for sink in self._job.task.spec.sink)
+        must_keep = is_stated or not all(table.identity and table.identity.request in own for table in tables)
+        if obstacle := self._explain_upsert_obstacle(tables):
+            if must_keep:
+                raise UsageError(f"sink: {obstacle}; to replace all rows, add --full-refresh")
+            return False
+        return must_keep or any(table.is_edited or (table.identity and table.identity.keeps_rows) for table in tables)
+
+    def _explain_upsert_obstacle(self, tables: Sequence[InspectedSink]) -> str:
+        """Say why a start-over cannot keep the rows of these tables; "" if it can."""
+        if has_mixed_generations(self._list_sinks()):
+            return f"{MIXED_GENERATIONS}; to keep the rows, copy one --table at a time"
+        if self._is_state_ahead(max(sink.generation for sink in self._list_sinks())):
+            return f"the saved state belongs to rows that were replaced; to keep the rows, delete {self._job.folder}"
+        if not self._is_incremental or self._options.reload:
+            return ""
+        transforms = hash_transforms(self._job.task.spec)
+        if self._hides_fields and any(table.identity and table.identity.transforms != transforms for table in tables):
+            return "its rows were copied with other transforms, and may show the fields that this copy hides"
+        return explain_reload_obstacle(self._list_sinks())
+
+    def _is_state_ahead(self, generation: int) -> bool:
+        """Check whether the next run of the saved task would be of a newer generation than the sinks have."""
+        if (reader := self._node.find_task()) is None:
+            return False
+        current = reader.effective.generation
+        step = int(current < generation)  # each stream starts over when the task catches up
+        states = collect_stream_states(reader.facts)
+        filled = [stream.name for stream in self._streams if stream.name and list_upserted_tables(stream.sinks)]
+        return current > generation or any(
+            states[name].plan.generation + step > generation for name in filled if name in states
+        )
 
     def _may_remember_first_run(self) -> bool:
         """Check for a table sink that cannot tell its history.
@@ -467,22 +530,25 @@ class Copier:
         plugins = [sink["plugin"] for sink in self._job.task.spec.sink if find_table_option(sink["plugin"])]
         return not all(issubclass(self._registry.get_sink(plugin), Verifiable) for plugin in plugins)
 
-    def _confirm_losses(self, *, replaces: bool, means_to_replace: bool = True, only: Sequence[str] = ()) -> None:
+    def _confirm_losses(
+        self, *, replaces: bool, starts_over: bool = True, means_to_replace: bool = True, only: Sequence[str] = ()
+    ) -> None:
         """Ask about what the run would destroy, unless the user has agreed to that. `only`: in these streams."""
         streams = [stream for stream in self._streams if not only or stream.name in ("", *only)]
         sinks = [sink for stream in streams for sink in stream.sinks]
         sinks = [sink for sink in sinks if not (self._job.spool and sink.table.get("path"))]
         is_forgotten = self._is_incremental and not all(self._is_own(sink) for sink in sinks if sink.identity)
-        follows = self._registry.get_source(self._job.task.spec.source["plugin"]).captures_changes
         intent = CopyIntent(
             request=self._node.request,
             other_request=hash_request(PRIVATE_MESH_ID, self._job.other_origin),
             is_sample=self._job.task.spec.limit is not None,
+            starts_over=starts_over,
             replaces=replaces,
             means_to_replace=means_to_replace,
-            lacks_cursor=replaces and is_forgotten and not self._options.full_refresh,
-            follows=follows,
-            keeps_history=follows and self._job.task.spec.sink[0]["plugin"] in FILE_PLUGINS,
+            lacks_cursor=starts_over and is_forgotten and not (self._options.full_refresh or self._options.reload),
+            has_transforms=bool(hash_transforms(self._job.task.spec)),
+            follows=self._follows,
+            keeps_history=self._follows and self._job.task.spec.sink[0]["plugin"] in FILE_PLUGINS,
         )
         losses = [loss for loss in list_losses(sinks, intent) if loss.effect not in self._confirmed]
         self._options.confirm(losses)

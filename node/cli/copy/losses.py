@@ -13,8 +13,10 @@ from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.report import describe_sink
 from node.execution.jobs.inspection import InspectedSink
+from node.execution.pipeline.sink_check import TaskIdentity
 
 RELOAD = "to load all rows again by key and keep the others, use --reload without --full-refresh"
+MIXED_GENERATIONS = "an earlier copy has started over in some of the tables, or has not finished doing so"
 
 
 class Risk(enum.StrEnum):
@@ -28,6 +30,10 @@ class Risk(enum.StrEnum):
     CURSOR_LOST = (
         "the copy would start over and drop the rows that the source no longer has, because the cursor of the earlier "
         "copy was lost, or belongs to a command with other options or another version of its function"
+    )
+    TRANSFORMS_AGAIN = (
+        "the copy would update all rows by key, and delete those that fail its filter, because the cursor of the "
+        "earlier copy was lost, or belongs to a command with other options or another version of its function"
     )
     REPEATS = (
         "the copy would send all rows a second time, because the cursor of the earlier copy was lost, or belongs to a "
@@ -47,9 +53,11 @@ class CopyIntent:
         request: The `TaskIdentity.request` that a copy of this source leaves.
         other_request: That of `CopyJob.other_origin`.
         is_sample: It has `--limit`.
+        starts_over: It does not continue from the state of an earlier call.
         replaces: It starts over, and its result takes the place of all rows.
         means_to_replace: The user has asked for that. Otherwise the state of the sinks leaves no other way.
         lacks_cursor: It is incremental, and cannot continue from its state.
+        has_transforms: It has a filter or another transform.
         follows: Its source captures changes.
         keeps_history: It adds to a history of changes even if it starts over.
 
@@ -59,8 +67,10 @@ class CopyIntent:
     replaces: bool
     other_request: str = ""
     is_sample: bool = False
+    starts_over: bool = False
     means_to_replace: bool = True
     lacks_cursor: bool = False
+    has_transforms: bool = False
     follows: bool = False
     keeps_history: bool = False
 
@@ -85,24 +95,34 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
     is_own = identity is not None and (identity.request == intent.request or (is_other and not intent.is_sample))
     if sink.is_log:
         return Risk.REPEATS if is_own and intent.lacks_cursor else None
-    if identity is None or not is_own:
-        if files.find_target(sink.table.get("path")):  # a single file has a receipt, which the copier checks
-            return None
-        if intent.replaces and sink.can_replace:
-            return Risk.REPLACES_WHOLE if is_other else Risk.REPLACES_FOREIGN
-        is_added = sink.can_replace and sink.table.get("mode") == "append"  # Redis overwrites a hash in any mode
-        if is_added:
-            return None
-        return Risk.UPDATES_WHOLE if is_other else Risk.UPDATES_FOREIGN
-    if intent.lacks_cursor and identity.run:
+    replaces = intent.replaces or (intent.starts_over and sink.is_always_replaced)
+    if identity is not None and is_own:
+        return _find_own_risk(sink, identity, intent, replaces=replaces)
+    if files.find_target(sink.table.get("path")):  # a single file has a receipt, which the copier checks
+        return None
+    deletes_earlier_copy = identity is not None and not sink.keeps_rows  # by `on_delete`
+    if (replaces or deletes_earlier_copy) and sink.can_replace:
+        return Risk.REPLACES_WHOLE if is_other else Risk.REPLACES_FOREIGN
+    is_added = sink.can_replace and sink.table.get("mode") == "append"  # Redis overwrites a hash in any mode
+    if is_added:
+        return None
+    return Risk.UPDATES_WHOLE if is_other else Risk.UPDATES_FOREIGN
+
+
+def _find_own_risk(sink: InspectedSink, identity: TaskIdentity, intent: CopyIntent, *, replaces: bool) -> Risk | None:
+    """Find the risk for an earlier copy of the same source. `replaces`: the call replaces the rows of this sink."""
+    if intent.lacks_cursor and identity.run and replaces:
         return Risk.CURSOR_LOST
+    if intent.lacks_cursor and intent.has_transforms and not replaces:
+        return Risk.TRANSFORMS_AGAIN
     if not sink.can_replace:
         return None
-    if intent.replaces and not intent.keeps_history and (identity.keeps_rows or not intent.means_to_replace):
+    is_forced = intent.replaces and not intent.means_to_replace
+    if replaces and not intent.keeps_history and (identity.keeps_rows or is_forced):
         return Risk.DROPS_KEPT
-    if intent.replaces and sink.content.is_foreign and not files.find_target(sink.table.get("path")):
+    if replaces and sink.content.is_foreign and not files.find_target(sink.table.get("path")):
         return Risk.EDITED
-    return Risk.EDITED if sink.is_edited and (intent.replaces or not sink.keeps_rows) else None
+    return Risk.EDITED if sink.is_edited and (replaces or not sink.keeps_rows) else None
 
 
 def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyIntent) -> str | None:
@@ -110,24 +130,32 @@ def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyI
         return "a history of changes in this folder is kept, and added to"
     if risk in (Risk.REPLACES_WHOLE, Risk.UPDATES_WHOLE):
         return "to keep it, write the sample to another table or file"
+    if risk is Risk.TRANSFORMS_AGAIN:
+        return "--reload does that without a question, and --full-refresh replaces all rows"
     if risk in (Risk.UPDATES_FOREIGN, Risk.REPEATS) or intent.follows:
         return None
-    if not any(sink.keeps_rows for sink in sinks):
-        has_keys = all(sink.can_upsert for sink in sinks)
+    if not (intent.replaces and any(sink.keeps_rows for sink in sinks)):
+        has_keys = all(sink.can_upsert and not sink.upserts for sink in sinks)
         return "to update the rows by key and keep the others, add --key COLUMN" if has_keys else None
     return None if explain_reload_obstacle(sinks) else RELOAD
 
 
+def list_upserted_tables(sinks: Sequence[InspectedSink]) -> list[InspectedSink]:
+    """List the destinations with rows that an upsert keeps, and that a new generation would delete."""
+    return [
+        sink for sink in sinks if sink.upserts and sink.keeps_rows and sink.can_replace and sink.content.has_records
+    ]
+
+
 def has_mixed_generations(sinks: Sequence[InspectedSink]) -> bool:
-    """Check whether any next run must replace some of the sinks: they differ, or a start-over was left unfinished."""
-    is_pending = any(sink.content.history.run and sink.content.history.generation < sink.generation for sink in sinks)
-    return is_pending or len({sink.generation for sink in sinks}) > 1
+    """Check whether any next run must replace some rows: the sinks differ, or a start-over was left unfinished."""
+    newest = max(sink.generation for sink in sinks)
+    kept = [sink.content.history for sink in sinks if sink.content.has_records and not sink.is_always_replaced]
+    return any(history.run and history.generation < newest for history in kept)
 
 
 def explain_reload_obstacle(sinks: Sequence[InspectedSink]) -> str:
     """Say why all rows cannot be loaded again by key; "" if they can."""
-    if appending := [sink for sink in sinks if sink.keeps_rows and sink.table.get("mode") != "upsert"]:
+    if appending := [sink for sink in sinks if sink.keeps_rows and not sink.upserts]:
         return f"{describe_sink(appending[0].table)} has no key, so its rows would be doubled"
-    if has_mixed_generations(sinks):
-        return "an earlier copy has started over in some of the tables, or has not finished doing so"
-    return ""
+    return MIXED_GENERATIONS if has_mixed_generations(sinks) else ""

@@ -49,6 +49,15 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     def generation(self) -> int:
         return max(self.content.history.generation, self.identity.generation if self.identity else 0)
 
+    @property
+    def upserts(self) -> bool:
+        return self.table.get("mode") == "upsert"
+
+    @property
+    def is_always_replaced(self) -> bool:
+        """Whether each run replaces the rows, such as those of a table that lacks the cursor column."""
+        return not (self.upserts or self.keeps_rows)
+
 
 class InspectedStream(msgspec.Struct, kw_only=True):
     """`name`: "" if the task has a single stream. `records`: the source's estimate, if it has one."""
@@ -76,6 +85,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         estimate: Get the sizes of several streams.
         compare: Check the fingerprints.
         take_over: Make the task the owner of foreign destinations.
+        keeps_rows: With `take_over`, only of the destinations that each run replaces.
         discard: Remove unpublished records.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
@@ -87,6 +97,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     estimate: bool = False
     compare: bool = False
     take_over: bool = False
+    keeps_rows: bool = False
     discard: bool = False
     streams: list[StreamPlan] = []
     copied_rows: dict[str, int | None] = {}
@@ -237,11 +248,13 @@ class TaskInspector:
             copied_rows = self._call.copied_rows.get(plugins.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)
-            if isinstance(sink, Verifiable) and content.is_foreign and self._call.take_over:
+            inspected = _describe_sink(plugins, index, content, is_edited=is_edited)
+            takes_over = self._call.take_over and (inspected.is_always_replaced or not self._call.keeps_rows)
+            if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
                 await sink.take_over(task)
             if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
-        return _describe_sink(plugins, index, content, is_edited=is_edited)
+        return inspected
 
 
 def _describe_sink(plugins: JobPlugins, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:

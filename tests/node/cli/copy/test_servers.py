@@ -82,7 +82,7 @@ def test_an_incremental_copy_has_no_gaps_and_no_duplicates(postgresql: str, monk
 
     assert read_error(*arguments, code=2)[0] == "unconfirmed"
     assert run_psql(reports, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'") == ["orders"]
-    check_copy("--yes")
+    check_copy("--full-refresh", "--yes")
     run_psql(shop, "INSERT INTO orders VALUES (3001, 1, 'new')")
     assert check_copy() <= 2  # the row at the cursor is written again
     assert "may not all be new" in run_copy(*arguments).stderr
@@ -90,7 +90,9 @@ def test_an_incremental_copy_has_no_gaps_and_no_duplicates(postgresql: str, monk
     run_psql(reports, "DROP TABLE orders")
     assert check_copy() == 3001
     shutil.rmtree(locate_state())
-    assert "was lost" in read_error(*arguments, code=2)[1]
+    run_psql(shop, "DELETE FROM orders WHERE id = 1")
+    assert "has no cursor" in read_result(*arguments).warnings[0]
+    assert run_psql(reports, "SELECT count(*) FROM orders") == ["3001"]
 
 
 def test_rows_pass_through_sqlite_mongodb_and_redis(mongodb: str, redis: str) -> None:
