@@ -138,6 +138,15 @@ def explain_kept_rows(place: str) -> str:
     )
 
 
+def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
+    """Return the warning of a sink whose first run with `on_delete` has left rows that the source does not have."""
+    count = "1 row" if rows == 1 else f"{rows:,} rows"
+    return (
+        f"{place} keeps {count} that the source does not have, because on_delete applies only to "
+        f"rows that were copied since it was set; delete such rows yourself, or {remedy}"
+    )
+
+
 def is_site_field(name: str) -> bool:
     """Check whether a sink could take this name for the column `_site`."""
     return name.strip().casefold() == SITE

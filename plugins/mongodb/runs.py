@@ -11,11 +11,11 @@ import datetime as dt
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin import RunSummary, SinkContext
+from collect_node.plugin import PluginContext, RunSummary, SinkContext
 from collect_node.plugin.runs import rank_run, require_current_run
-from collect_node.plugin.tables import DELETED_AT
+from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_missed_deletes
 from plugins.mongodb.connection import Collection, has_transactions
-from plugins.mongodb.sites import DELETE_CHUNK, TASKS
+from plugins.mongodb.sites import DELETE_CHUNK, TASKS, match_site
 from plugins.mongodb.staging import POSITIONS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
@@ -78,7 +78,27 @@ class SeenKeys:
         ids = ({**self._owner, "key": upsert.key} for upsert in upserts)
         await self._keys.bulk_write([UpdateOne({"_id": key}, new, upsert=True) for key in ids])
 
-    async def sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:
+    async def apply_on_delete(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
+        """Sweep after a complete full run. If `on_delete` is new to the task, warn of the documents that it misses."""
+        tasks = self._target.database[TASKS]
+        task = _match_task(self._target, run.task)
+        if on_delete != "keep":
+            if not (run.replaces and run.complete):
+                return
+            await self._sweep_documents(run, is_soft=on_delete == "soft_delete")
+            state = await tasks.find_one(task) or {}
+            if "min_documents" in state and state.get("on_delete") != on_delete:
+                await self._report_missed_deletes(on_delete, context)
+        await tasks.update_one(task, {"$set": {"on_delete": on_delete}})
+
+    async def _report_missed_deletes(self, on_delete: OnDelete, context: PluginContext) -> None:
+        live = {DELETED_AT: None} if on_delete == "soft_delete" else {}
+        documents = await self._target.count_documents({**live, **match_site(context.site)})
+        if (missed := documents - await self._keys.count_documents(self._owner)) > 0:
+            remedy = f"empty the collection and run `{context.refresh_command}`"
+            context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
+
+    async def _sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:
         """Delete or mark the documents that the run has not seen. If a newer run has begun, it is left to that run."""
         from pymongo import DeleteOne, UpdateOne
 

@@ -267,14 +267,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             await publish_run(target, run, self.context)
-            if (
-                run.key
-                and run.replaces
-                and run.complete
-                and choose_on_delete(self.options.on_delete, changes=False) != "keep"
-            ):
+            if run.key:
                 seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
-                await seen_keys.sweep_documents(run, is_soft=self.options.on_delete == "soft_delete")
+                await seen_keys.apply_on_delete(
+                    run, choose_on_delete(self.options.on_delete, changes=False), self.context
+                )
             await verify.record_published_count(target, run, self.context.site)
 
     @staticmethod

@@ -47,6 +47,8 @@ class TableClaim(enum.StrEnum):
     """A mirror has stored rows in the table, or in the staging table that the claim names."""
     ERASED = "erased"
     """An erasure or a retention rule has deleted most of its rows."""
+    SWEPT = "swept"
+    """Its last full run has applied the `on_delete` that the claim names. It ends with a run that has another."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
 
@@ -115,9 +117,13 @@ class TableOwnership(SinkPart):
     async def drop_staging_table(self, name: str, staging: str) -> None:
         await self.schemas.drop_table(staging)
         if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
-            where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
-            delete = f"DELETE FROM {self.state.quoted_claims} WHERE {where}"
-            await self.db.execute(delete, self.task, name, TableClaim.STANDALONE.value, f"{staging} %")
+            await self.remove_claims(name, TableClaim.STANDALONE, f"{staging} %")
+
+    async def remove_claims(self, name: str, claim: TableClaim, pattern: str) -> None:
+        """Delete the claims of one kind whose field matches a LIKE pattern."""
+        where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
+        delete = f"DELETE FROM {self.state.quoted_claims} WHERE {where}"
+        await self.db.execute(delete, self.task, name, claim.value, pattern)
 
     async def record_existing_rows(self, name: str) -> None:
         """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""

@@ -66,6 +66,9 @@ class SqlPublisher(SinkPart):
         run = self.run
         if run.complete:
             await self.transfer.add_missing_keys()
+        for name, _ in self._tables:
+            for earlier in self.ownership.get_claimed_columns(name, TableClaim.SWEPT) - {self.on_delete}:
+                await self.ownership.remove_claims(name, TableClaim.SWEPT, earlier)
         if run.replaces and run.complete and self.on_delete != "keep":
             await self._sweep_missing_rows()
         await self.state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
@@ -127,6 +130,11 @@ class SqlPublisher(SinkPart):
             names = await self.state.list_tables()
             async with self.verifier.track_deletions(names):
                 await self.transfer.sweep_missing_rows(names, run, self.on_delete)
+            for name in names:
+                is_new = self.on_delete not in self.ownership.get_claimed_columns(name, TableClaim.SWEPT)
+                if is_new and run.key and self.ownership.has_claim(name, TableClaim.PUBLISHED):
+                    await self.transfer.report_missed_deletes(name, run, self.on_delete)
+                await self.ownership.add_claim(name, TableClaim.SWEPT, [self.on_delete])
 
     async def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.tables import (
+    DELETED_AT,
     OnDelete,
     build_foreign_rows_error,
+    explain_missed_deletes,
 )
 from plugins.sql.database import (
     EVERY_ROW,
@@ -290,6 +292,28 @@ class RowTransfer:
                 only = await self._schemas.quote_only(name)
                 await self._db.execute(*build_soft_delete(self._db, only, where.text), *where.values)
             await self._db.execute(f"DELETE FROM {key_table} WHERE {old.text}", *old.values)
+
+    async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:
+        """After a sweep, warn of the rows whose keys were never recorded. They may be anybody's, so they stay."""
+        keys = await self._count_live_rows(name_key_table(self._ownership, name, run.key), on_delete)
+        if run.records and not keys:  # the source reports its deletes itself
+            return
+        if (missed := await self._count_live_rows(name, on_delete) - keys) > 0:
+            context = self._schemas.context
+            remedy = f"run `{context.refresh_command}`"
+            if await self._ownership.is_table_shared(name):  # a refresh spares the rows of such a table
+                remedy = f"empty the table and {remedy}"
+            context.warn(explain_missed_deletes(f"table {name!r}", missed, remedy))
+
+    async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
+        if not (columns := await self._schemas.describe_columns(name)):
+            return 0
+        where = self._schemas.own_rows if self._schemas.site else EVERY_ROW
+        if on_delete == "soft_delete" and DELETED_AT in columns:
+            where = join_and([where, SqlCondition(f"{self._db.quote_name(DELETED_AT)} IS NULL", ())])
+        statement = f"SELECT COUNT(*) FROM {await self._schemas.quote_only(name)} WHERE {where.text}"
+        ((count,),) = await self._db.fetch_rows(statement, *where.values)
+        return int(count)
 
     async def _check_table_empty(self, table: str) -> None:
         if await self._schemas.has_own_rows(table):
