@@ -271,7 +271,22 @@ class ReadsOffsets(Capability):
         """
 
 
+class ListsColumns(Capability):
+    """The source reads tables, so a new column may have values in the rows below the cursor too.
+
+    `planned_columns`: `plan` sets it to the names of the columns.
+    """
+
+    planned_columns: Sequence[str] = ()
+
+
+class ReadsParents(Capability):
+    """The source may read a list for each parent record. `shares_cursor`: `collect` has done so with one cursor."""
+
+    shares_cursor: bool = False
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
-    ReadsDefinitions, ListsCopies, ReadsOffsets,
+    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents,
 )  # fmt: skip

@@ -235,8 +235,8 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     dismiss: Annotated[
         str | list[str],
         about(
-            "Ids of warnings that the source went back, which are then no longer shown. `rewind` stands for all of "
-            "them, for a source whose newest rows are often deleted.",
+            "Ids of warnings about data below the cursor, which are then no longer shown. `rewind` stands for all "
+            "warnings that the source went back, for a source whose newest rows are often deleted.",
             "rewind-3fa92c",
         ),
     ] = ""

@@ -48,6 +48,8 @@ class NestedEndpoints:
             self._needs[depth] = own | inner
             inner = {name[7:] for name in self._needs[depth] if name.startswith("parent.parent")}
         self.dropped: list[Dropped] = []
+        self.has_parent_list = len(levels) > 1 and levels[0].repeatable
+        """The parents are a list, such as of accounts. A POST with a single result orders a report instead."""
 
     @property
     def is_read_only(self) -> bool:
@@ -157,6 +159,7 @@ class NestedEndpoints:
         async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
             async for page, outer, page_state, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
+                self.has_parent_list |= depth == 1 and (len(parents) > 1 or page.next is not None)
                 first = parents.index(last) + 1 if last in parents else skip
                 last = None
                 skip = 0

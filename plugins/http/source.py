@@ -34,6 +34,7 @@ from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
+from plugins.capabilities import ReadsParents
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
@@ -55,7 +56,7 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions]):
+class HttpSource(Source[HttpOptions], ReadsParents):
     """Records of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -141,6 +142,7 @@ class HttpSource(Source[HttpOptions]):
                     batch.end = {**batch.end, "as": selection.layout}
                 batch.start, position = position, batch.end
                 yield batch
+        self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:
             self.highest_cursor = selection.get_highest_value()
 

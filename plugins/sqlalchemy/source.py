@@ -18,6 +18,7 @@ from collect_node.plugin import (
     about,
 )
 from plugins.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.capabilities import ListsColumns
 from plugins.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
@@ -33,7 +34,7 @@ class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
     ] = ""
 
 
-class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
+class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
     """Tables and views of other SQL databases, through SQLAlchemy. Tested with Firebird."""
 
     declares_fields = True
@@ -76,7 +77,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         table = await self._db.run(lambda db: self._open_table(db, request.stream))
-        columns = hash_columns([*table.schema.index_fields()])
+        self.planned_columns = [*table.schema.index_fields()]
+        columns = hash_columns(self.planned_columns)
         if (since := request.since) is None:
             return [ShardPlan(key="0", restarts=True, columns=columns)]
         name = self.options.table or request.stream

@@ -22,7 +22,7 @@ _REWRITES = [
     (r"\. To [^.`]*, run `collect [^`]*--accept-sink`", ""),
     (r"run `collect [^`]*--full-refresh[^`]*`", "repeat the command with --full-refresh"),
     (r"`collect [^`]*--full-refresh[^`]*`", "--full-refresh"),
-    (r"run `collect [^`]*--accept-new`", "repeat the command with --accept-new"),
+    (r"run `collect [^`]*(--accept-new|--reload)`", r"repeat the command with \1"),
     (r"run `collect run [^`]*` to hash", "repeat the copy to hash"),
     (r"`collect (task )?retry[^`]*`", "the same command"),
     (r"; the root is .* of the node that you submit to", ""),

@@ -38,6 +38,7 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
+from node.execution.pipeline.cursor_gaps import compare_columns
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.rewinds import check_gaps, check_rewind
@@ -45,7 +46,7 @@ from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
+from plugins.capabilities import HasReferences, ListsColumns, ReadsOffsets, ReadsSmallStreams, References
 from plugins.option_decoding import find_nearest_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
@@ -292,6 +293,9 @@ class RunPlanner:
         state = {**source.source_state, **check_rewind(plugins, source.highest_cursor, self._plugins.warn)}
         if isinstance(source, ReadsOffsets):
             state |= check_gaps(plugins, source.gaps, self._plugins.warn)
+        elif isinstance(source, ListsColumns):
+            gaps, columns = compare_columns(plugins, source.planned_columns)
+            state |= columns | check_gaps(plugins, gaps, self._plugins.warn)
         return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager

@@ -17,6 +17,7 @@
     progress           counts records and reports the progress of a shard
     empty_input        keeps an empty input from replacing rows
     rewinds            notices a source that went back
+    cursor_gaps        warns of new columns and parents, whose data lies below the cursor
     change_transforms  the transforms of each table of a change stream
     traced_transforms  tells which record each result was made of, and which key a row has after the transforms
 

@@ -48,6 +48,7 @@ from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.host.records import close_stream, slice_records
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
+from node.execution.pipeline.cursor_gaps import warn_of_shared_cursor
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.pipeline.mask_keys import bind_solo_keys
@@ -61,6 +62,7 @@ from node.execution.pipeline.sink_check import explain_lost_commits, read_hashed
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.masks import conceal_position
+from plugins.capabilities import ReadsParents
 from plugins.changes.stops import StopsTables, TableStops
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
@@ -287,8 +289,7 @@ class Pipeline:
         finally:
             await close_stream(stream)
         if self._exhausted:
-            if source.highest_cursor is not None:
-                check_rewind(self._plugins, source.highest_cursor, self._plugins.warn)
+            self._check_cursor(source)
             self._sinks.on_source_end(self._read_to, self.progress.letters)
             await self._finish_run()
         await self._commit_last_writes()
@@ -296,6 +297,12 @@ class Pipeline:
             await self._commit_empty_stream()
         self._record_stage_time("sinks")
         await self._close_source()
+
+    def _check_cursor(self, source: Source) -> None:
+        if source.highest_cursor is not None:
+            check_rewind(self._plugins, source.highest_cursor, self._plugins.warn)
+        if isinstance(source, ReadsParents) and source.shares_cursor:
+            warn_of_shared_cursor(self._plugins)
 
     async def _finish_run(self) -> None:
         """Let the sinks publish the run with their last commit, if they can."""

@@ -17,6 +17,7 @@ from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_mi
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
 from node.execution.host.plugins import Cadence, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
+from node.execution.pipeline.cursor_gaps import warn_of_added_columns
 from state.facts import (
     STAGES,
     Drops,
@@ -167,6 +168,8 @@ class ShardProgress:
         `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
         """
         self._live.dead = self.letters.count
+        if self._plugins.notices.schema_changes:
+            warn_of_added_columns(self._plugins)
         if notices := self._plugins.take_notices():
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)

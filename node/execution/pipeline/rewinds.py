@@ -6,7 +6,8 @@ a run has seen it rise below the cursor: those rows are missing for good.
 
 The text has no values of records, so a site may pass it on.
 
-A source that `ReadsOffsets` finds its gaps itself. Their warnings last and are dismissed in the same way.
+A source that `ReadsOffsets` finds its gaps itself, and `cursor_gaps` finds others. Their warnings last and are
+dismissed in the same way.
 """
 
 import hashlib
@@ -56,17 +57,22 @@ def check_rewind(plugins: JobPlugins, highest: Any, warn: Callable[[str], None])
 
 
 def check_gaps(plugins: JobPlugins, new_gaps: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
-    """Warn of the `ReadsOffsets.gaps` of this plan and of earlier ones, and return what to add to the source state."""
+    """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state."""
     last = plugins.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in [*dict.fromkeys([*last, *new_gaps])][-MAX_GAPS:]:
-        name = _name_identity(gap)
-        if {KIND, name}.isdisjoint(_list_dismissed(plugins)):
+        if KIND not in _list_dismissed(plugins) and (warning := format_gap(plugins, gap)):
             gaps.append(gap)
-            warn(f'{gap}; to dismiss this, set expect.dismiss = "{name}"')
+            warn(warning)
         elif gap not in last:  # nobody has seen it yet
             warn(gap)
     return {} if gaps == last else {GAPS_KEY: gaps}
+
+
+def format_gap(plugins: JobPlugins, gap: str) -> str:
+    """Return the warning about a gap, with its id; "" if the user has dismissed that id."""
+    name = _name_identity(gap)
+    return "" if name in _list_dismissed(plugins) else f'{gap}; to dismiss this, set expect.dismiss = "{name}"'
 
 
 def _list_dismissed(plugins: JobPlugins) -> list[str]:

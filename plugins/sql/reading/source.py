@@ -39,7 +39,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
-from plugins.capabilities import OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
+from plugins.capabilities import ListsColumns, OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
 from plugins.definitions import Definitions
 from plugins.row_security import HIDDEN_ROWS
 from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
@@ -128,7 +128,7 @@ class SqlSourceOptions(SqlTableOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDefinitions, OmitsTables):
+class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDefinitions, OmitsTables, ListsColumns):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     declares_fields = True
@@ -293,6 +293,11 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             _check_multi_table_request(relations, request)
         else:
             self.schema = await self._probe_fields(relations[0], request)
+        self.planned_columns = [
+            f"{table.name}.{column.name}" if combined else column.name
+            for table in relations
+            for column in table.columns.values()
+        ]
         relations = [await self._choose_values(table, self.schema) for table in relations]
         db = await self._ensure_connected()
         bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)

@@ -1,0 +1,71 @@
+"""Warns of data that has appeared below the cursor of an incremental task, which no later run would read.
+
+A new column may have values in the rows that were copied before. If the source `ListsColumns`, the plan compares them
+with those of the last published run, and the warning lasts until a reload. The fields of other sources vary from record
+to record, so there only the run warns in which a sink adds the column.
+
+A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so every run warns.
+"""
+
+import re
+import textwrap
+from collections.abc import Sequence
+
+from collect_node.plugin.tables import DELETED_AT
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.rewinds import format_gap
+
+COLUMNS_KEY = "\ncolumns"
+"""In the source state, beside the keys of the source."""
+MAX_NAMES_LENGTH = 80
+"""Characters. A longer list of columns would push the remedy out of the warning."""
+_ADDED_COLUMN = re.compile(r"(?:^|: )column (.+?) was added as ")
+
+
+def compare_columns(plugins: JobPlugins, columns: Sequence[str]) -> tuple[list[str], dict[str, list[str]]]:
+    """Return the gaps that new columns leave, and what to add to the source state."""
+    known = plugins.job.notes.get(COLUMNS_KEY)
+    if plugins.job.since is None or known == [*columns]:
+        return [], {}
+    new = [name for name in columns if known and name not in known]
+    return _describe_new_columns(plugins, new), {COLUMNS_KEY: [*columns]}
+
+
+def warn_of_added_columns(plugins: JobPlugins) -> None:
+    """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
+    added = [match[1] for text in plugins.notices.schema_changes if (match := _ADDED_COLUMN.search(text))]
+    for gap in _describe_new_columns(plugins, [name for name in added if name != DELETED_AT]):
+        _warn_of_gap(plugins, gap)
+
+
+def warn_of_shared_cursor(plugins: JobPlugins) -> None:
+    if plugins.job.cursor is not None:
+        problem = "all parents share one cursor, so the older records of a new parent are left out"
+        _warn_of_gap(plugins, f"{problem}; to copy them, run `{_format_reload_command(plugins)}`")
+
+
+def _warn_of_gap(plugins: JobPlugins, gap: str) -> None:
+    if warning := format_gap(plugins, gap):
+        plugins.warn(warning)
+
+
+def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
+    if not names or plugins.job.cursor is None or not _copies_new_columns(plugins):
+        return []
+    place = f" of {plugins.stream_name}" if plugins.stream_name else ""
+    listed = textwrap.shorten(", ".join(sorted({*names})), MAX_NAMES_LENGTH, placeholder=" ...")
+    problem = f"new columns{place} are NULL in the earlier rows: {listed}"
+    return [f"{problem}; to fill them, run `{_format_reload_command(plugins)}`"]
+
+
+def _copies_new_columns(plugins: JobPlugins) -> bool:
+    """A mask or a schema policy may leave new columns out. They then report that themselves."""
+    has_policy = plugins.binder.hides or any(step["plugin"] == "schema" for step in plugins.spec.transform)
+    return not has_policy or plugins.binder.describe_stream(plugins.stream_name).evolves
+
+
+def _format_reload_command(plugins: JobPlugins) -> str:
+    """A sink that appends would get each row twice from --reload."""
+    if all(sink.get("mode") == "upsert" for sink in plugins.spec.sink):
+        return plugins.format_run_command("--reload")
+    return plugins.format_run_command("--full-refresh", plugins.stream_name)
