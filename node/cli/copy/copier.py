@@ -483,14 +483,15 @@ class Copier:
     def _should_keep_upserted_rows(self) -> bool:
         """Decide whether a start-over updates existing rows by key. Raises UsageError if it must do so, but cannot.
 
-        It must if the user has stated the upsert, or if the rows are of another source.
+        It must if the user has stated the upsert, or if some rows are of another source.
         """
         tables = list_upserted_tables(self._list_sinks())
         if not tables or self._options.full_refresh or self._follows:
             return False
         own = (self._node.request, hash_request(PRIVATE_MESH_ID, self._job.other_origin))
         is_stated = self._options.reload or any(sink.get("mode") == "upsert" for sink in self._job.task.spec.sink)
-        must_keep = is_stated or not all(table.identity and table.identity.request in own for table in tables)
+        is_own = all(table.identity and table.identity.request in own for table in tables)
+        must_keep = is_stated or not is_own or any(table.content.is_foreign for table in tables)
         if obstacle := self._explain_upsert_obstacle(tables):
             if must_keep:
                 raise UsageError(f"sink: {obstacle}; to replace all rows, add --full-refresh")
@@ -501,7 +502,8 @@ class Copier:
         """Say why a start-over cannot keep the rows of these tables; "" if it can."""
         if has_mixed_generations(self._list_sinks()):
             return f"{MIXED_GENERATIONS}; to keep the rows, copy one --table at a time"
-        if self._is_state_ahead(max(sink.generation for sink in self._list_sinks())):
+        is_published = any(table.content.history.run for table in tables)
+        if is_published and self._is_state_ahead(max(sink.generation for sink in self._list_sinks())):
             return f"the saved state belongs to rows that were replaced; to keep the rows, delete {self._job.folder}"
         if not self._is_incremental or self._options.reload:
             return ""

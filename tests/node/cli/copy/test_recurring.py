@@ -19,6 +19,7 @@ from tests.plugins.http_server import FakeApi
 pytestmark = pytest.mark.slow
 CURSOR = ("--incremental", "at")
 KEY = ("--key", "id")
+SAME_NAME = ("--set", "name=shop")
 
 
 def create_table(file: str, *ids: int, name: str = "t") -> None:
@@ -35,7 +36,7 @@ def dismiss_warning(warning: str) -> tuple[str, str]:
     return "--set", re.findall(r"expect\.dismiss=\S+", warning)[0]
 
 
-@pytest.mark.parametrize("options", [(*KEY, "--table", "t"), ()])
+@pytest.mark.parametrize("options", [(*KEY, "--table", "t", *SAME_NAME), SAME_NAME, ()])
 def test_two_sources_take_turns_in_one_table(options: tuple[str, ...]) -> None:
     create_table("east.db", 1, 2)
     create_table("west.db", 101)
@@ -66,7 +67,7 @@ def test_a_new_table_and_a_lost_state_keep_the_rows_of_a_refreshed_copy() -> Non
 def test_an_upsert_that_cannot_keep_the_rows_is_refused() -> None:
     create_table("east.db", 1)
     create_table("west.db", 101)
-    arguments = ("copy.db", *CURSOR, *KEY, "--yes")
+    arguments = ("copy.db", *CURSOR, *KEY, *SAME_NAME, "--yes")
     read_result("east.db", *arguments)
     read_result("east.db", *arguments, "--full-refresh")
     Path("copy.db").unlink()
@@ -75,6 +76,18 @@ def test_an_upsert_that_cannot_keep_the_rows_is_refused() -> None:
     mask = 'transform=[{"plugin": "fields", "drop": ["at"]}]'
     assert "this copy hides" in read_error("west.db", *arguments, "--set", mask, code=2)[1]
     assert read_ids() == [101]
+
+
+def test_two_sources_fill_a_deleted_table_again() -> None:
+    create_table("east.db", 1)
+    create_table("west.db", 101)
+    arguments = ("copy.db", *CURSOR, *KEY, "--yes")
+    read_result("east.db", *arguments)
+    read_result("east.db", *arguments, "--full-refresh")
+    Path("copy.db").unlink()
+    read_result("west.db", *arguments)
+    read_result("east.db", *arguments)
+    assert read_ids() == [1, 101]
 
 
 def add_on_delete(sink: str, on_delete: str) -> tuple[str, ...]:
