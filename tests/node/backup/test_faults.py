@@ -87,21 +87,29 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
             await wait_until(has_read_clock, "the node has looked at its clock")
             return (await client.request("GET", "/v1/backup", list[BackupStatus]))[0].drill
 
+        async def wait_for_drill(seconds: float, earlier: DrillResult | None) -> DrillResult:
+            async def get_new_drill() -> DrillResult | None:
+                drill = await get_drill_after(0)
+                return None if drill == earlier else drill
+
+            clock.return_value += seconds
+            return await wait_until(get_new_drill, "the next drill")
+
         await client.submit_task(SPEC)
         assert await get_drill_after(599) is None
-        first = await wait_until(lambda: get_drill_after(600 - clock.return_value), "the first drill")
+        first = await wait_for_drill(1, None)
         assert not first.problems
         truncate_objects(folder)
         assert await get_drill_after(7 * 86_400 - 1) == first
         damaged = await get_last_series()
-        weekly = await get_drill_after(1)
+        weekly = await wait_for_drill(1, first)
 
         async def is_rewritten() -> bool:
             return await get_last_series() != damaged
 
         await wait_until(is_rewritten, "the backup has been written again")
-        repeated = await get_drill_after(600)
-        assert [result and bool(result.problems) for result in (weekly, repeated)] == [True, False]
+        repeated = await wait_for_drill(600, weekly)
+        assert [bool(result.problems) for result in (weekly, repeated)] == [True, False]
 
 
 async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
