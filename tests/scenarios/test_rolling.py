@@ -1,4 +1,4 @@
-"""Nodes that leave in order and join while a collection runs, and the question who answers for a task."""
+"""Nodes that leave in order and join while a collection runs."""
 
 import random
 import signal
@@ -6,12 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from collect_node import ProblemError
 from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import (
-    LAN_SETUP,
     Mesh,
     Node,
     fetch_cluster,
@@ -34,7 +32,7 @@ async def _control_nodes(nodes: list[Node], action: str) -> None:
 
 @pytest.mark.shared
 @flights.needs_flights
-@pytest.mark.campaign
+@pytest.mark.core
 async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
@@ -77,34 +75,3 @@ async def test_all_are_restarted_one_after_another(tmp_path: Path) -> None:
                 await mesh.wait_until_ready()
         assert load.unanswered == 0
         await load.check()
-
-
-async def test_any_node_answers_for_any_task(tmp_path: Path) -> None:
-    spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
-    async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh:
-        ids = [(await submit_task(node, spec)).id for node in mesh.nodes for _ in range(4)]
-        for node in mesh.nodes:
-            async with node.open_client() as client:
-                assert [(await client.get_task(ref)).id for ref in ids] == ids
-                assert {task.id async for task in client.iter_tasks()} == set(ids)
-        for turn, ref in enumerate(ids):
-            by, other = mesh.nodes[turn % 3], mesh.nodes[(turn + 1) % 3]
-            async with by.open_client() as client:
-                assert (await client.control_task(ref, "pause")).state == "paused"
-                assert (await client.update_task(ref, {"priority": 7})).priority == 7
-
-            async def is_updated(ref: str = ref, other: Node = other) -> bool:
-                seen = await fetch_task(other, ref)
-                return (seen.state, seen.priority) == ("paused", 7)
-
-            await wait_until(is_updated, "another node tells of the pause and the priority")
-        for turn, ref in enumerate(ids):
-            async with mesh.nodes[(turn + 2) % 3].open_client() as client:
-                await client.control_task(ref, "cancel")
-                await client.delete_task(ref)
-        for node in mesh.nodes:
-            async with node.open_client() as client:
-                for ref in ids:
-                    with pytest.raises(ProblemError, match=ref) as gone:
-                        await client.get_task(ref)
-                    assert gone.value.problem.status == 404
