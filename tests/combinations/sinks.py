@@ -13,6 +13,7 @@ from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 SITE = "berlin"
 _OWN_COLUMNS = frozenset({"_id", "_source_id", "_site", "_change", "_changed_at", "_deleted_at"})
+_SINK_ENTRY_POINTS = entry_points(group="collect_node.sinks")
 
 
 class SinkTable:
@@ -34,7 +35,7 @@ class SinkTable:
         if not self._definition:
             options["types"] = {"price": "int64"}
         sink = self._target.sink
-        entries = entry_points(group="collect_node.sinks", module=sink.__module__, attr=sink.__name__)
+        entries = _SINK_ENTRY_POINTS.select(module=sink.__module__, attr=sink.__name__)
         return {"plugin": min(entries.names), **options}
 
     def create_table(self, sample: Record, key: str) -> None:
