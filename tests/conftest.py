@@ -2,7 +2,7 @@
 tests in the order that `tests.distribution` gives.
 
 `make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.servers`) or root, and the
-long scenarios.
+long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
 """
 
 import gc

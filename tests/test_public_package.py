@@ -60,6 +60,7 @@ def test_the_small_wheel_needs_the_same_versions_as_the_full_one() -> None:
     assert small["requires-python"] == full["requires-python"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_commands_and_workers_ignore_foreign_packages(tmp_path: Path) -> None:
     """This is the editable install. `python -m tests.wheel` does the same with an installed wheel."""

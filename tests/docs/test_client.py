@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from collect_node import Client
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, node
@@ -15,6 +17,7 @@ __all__ = ["node"]
 PAGE = DOCS / "client.md"
 
 
+@pytest.mark.slow
 def test_the_example_collects_a_file(node: RunningNode, tmp_path: Path) -> None:
     (node.root / "sales.csv").write_text("id\n1\n2\n3\n")
     (tmp_path / "sales.csv").write_text("id\n1\n2\n")

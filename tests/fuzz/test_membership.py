@@ -7,6 +7,7 @@ others reported. Only the member itself raises its incarnation.
 import contextlib
 import random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -208,6 +209,7 @@ class Membership(RuleBasedStateMachine):
             )
 
 
+@pytest.mark.slow
 def test_the_machine_follows_the_reference_order() -> None:
     run_state_machine_as_test(
         Membership,

@@ -91,6 +91,7 @@ def test_many_dead_are_told_a_few_at_a_time() -> None:
     assert 0 < sum(len(list_death_notices(effects, peer)) for peer in peers[2:]) <= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("live", "least", "most"), [(1, 3.75, 6.25), (10, 3.75, 6.5), (100, 22.5, 37.5)])
 def test_a_dead_member_is_tried_the_sooner_the_fewer_live(live: int, least: float, most: float) -> None:
     """As many are dead as live, so there is a try each time."""

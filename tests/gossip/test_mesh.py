@@ -41,6 +41,7 @@ def test_all_nodes_come_to_know_each_other_through_one(seed: int) -> None:
     assert mesh.buried == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_halves_that_buried_each_other_meet_again(seed: int) -> None:
     n = 2 + seed % 8
@@ -74,6 +75,7 @@ def test_a_one_way_cut_between_two_buries_nobody(seed: int) -> None:
     assert mesh.has_converged(), "the others ask for them, and answer for them"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_bridge_node_keeps_both_sides_together(seed: int) -> None:
     mesh = make_mesh(7, seed)
@@ -84,6 +86,7 @@ def test_a_bridge_node_keeps_both_sides_together(seed: int) -> None:
     mesh.run_until_converged(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_flapping_ends_in_agreement(seed: int) -> None:
     mesh = make_mesh(6, seed, link=LOSSY_LINK)
@@ -196,6 +199,7 @@ def test_frozen_members_never_bury_healthy_ones(n: int, frozen: float, running: 
     assert bool(dead) is silence_is_death
 
 
+@pytest.mark.slow
 def test_plain_loss_of_a_twentieth_buries_nobody() -> None:
     mesh = build_settled_mesh(20, 3, SwimConfig.lan(), Link(loss=0.05))
     mesh.clock.run_for(600)
@@ -213,6 +217,7 @@ def test_plain_loss_of_a_quarter_makes_few_suspicions(seed: int) -> None:
     assert mesh.buried == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "suspected", "dead", "known"), [(3, 1.8, 5.8, 6.0), (10, 1.9, 5.9, 6.2)])
 def test_a_crash_is_detected_within_the_documented_times(n: int, suspected: float, dead: float, known: float) -> None:
     figures = Figures()

@@ -43,12 +43,14 @@ async def read_printed_url(tmp_path: Path, http: str, mesh: str, **environ: str)
     return line.decode().split()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not has_ipv6(), reason="no IPv6 here")
 async def test_the_ipv6_loopback_address_needs_no_tls(tmp_path: Path) -> None:
     """It was refused, as an address that can be reached from elsewhere."""
     assert (await read_printed_url(tmp_path, "[::1]:0", "[::1]:0")).startswith("http://[::1]:")
 
 
+@pytest.mark.slow
 async def test_a_wildcard_is_printed_as_a_reachable_address(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("0123456789abcdef\n")

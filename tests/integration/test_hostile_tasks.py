@@ -205,6 +205,7 @@ async def test_size_options_have_upper_bounds(lab: AttackHarness) -> None:
         assert refused.value.problem.errors[0].pointer.endswith("_bytes")
 
 
+@pytest.mark.slow
 async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: AttackHarness) -> None:
     await lab.client.request("POST", "/v1/tenants/bomb", dict, body=encode({"storage": "1MiB"}))
     folder = lab.root / "tenants" / "bomb"

@@ -184,6 +184,7 @@ async def test_a_cycle_is_refused_with_its_path(node: RunningNode, client: Async
 # ---- steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["full", "incremental", "range", "streams", "solo"])
 async def test_a_retry_repeats_the_steps_but_not_the_load(node: RunningNode, client: AsyncClient, kind: str) -> None:
     name, file = f"retry-{kind}", node.root / f"{kind}.db"

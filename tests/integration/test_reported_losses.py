@@ -219,6 +219,7 @@ async def test_the_last_file_wins_and_a_replay_asks(client: AsyncClient, node: R
     await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["versions.db", "versions.duckdb"])
 async def test_a_late_file_does_not_replace_newer_versions(client: AsyncClient, node: RunningNode, name: str) -> None:
     (folder := node.root / f"in-{name}").mkdir()

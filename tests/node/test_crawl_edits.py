@@ -25,6 +25,7 @@ async def refuse_product(request: web.Request) -> web.Response | None:
     return web.Response(status=403) if request.path == "/products/2" else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "has_streams"), [("incremental", False), ("full", True), ("incremental", True)])
 async def test_a_partial_crawl_after_an_edit_keeps_the_result(
     node: RunningNode, mode: str, *, has_streams: bool

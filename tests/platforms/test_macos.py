@@ -22,6 +22,7 @@ def run_as_macos(check: str, folder: Path) -> None:
     assert "sitecustomize" not in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("check", ["copy", "python", "kill", "node"])
 def test_it_works_without_the_calls_of_linux(check: str, tmp_path: Path) -> None:

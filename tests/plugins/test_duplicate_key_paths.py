@@ -241,6 +241,7 @@ PATHS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 @settings(max_examples=5)
 @given(texts=st.lists(build_objects(VALUES), min_size=3, max_size=12), is_columnar=st.booleans())

@@ -53,6 +53,7 @@ async def run_with_late_writer(copy: CopyRunner, chance: random.Random, store: C
     await copy.run("at")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["sqlite", "postgresql", "mariadb"])
 @pytest.mark.parametrize("column", COLUMNS)
 @pytest.mark.parametrize("key", ["PRIMARY KEY", ""])

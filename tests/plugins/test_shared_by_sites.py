@@ -37,6 +37,7 @@ def read_files(folder: Path, suffix: str) -> list[Record]:
         return [dict(zip((at[0] for at in cursor.description), row, strict=True)) for row in cursor.fetchall()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["append", "replace", "history"])
 @pytest.mark.parametrize("suffix", FILE_SINKS)
 async def test_each_site_has_a_folder(suffix: str, mode: str, tmp_path: Path) -> None:
@@ -74,6 +75,7 @@ def open_lake(name: str, root: Path) -> Destination:
     return Destination(kind.sink, options, lambda: kind.read(root, "t").to_pylist(), root)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "mode"), [*(("delta", at) for at in MODES), ("iceberg", "sweep"), ("iceberg", "marks")]
 )

@@ -95,6 +95,7 @@ def test_a_cast_of_a_column_equals_that_of_its_values(own: Type, target: Type, d
     _compare_casts(arrow.build_array(given_values, own), given_values, target)
 
 
+@pytest.mark.slow
 @settings(quick, max_examples=1500)
 @given(ODD_TEXTS, FLAT_TYPES)
 def test_arrow_parses_no_text_differently(text: str, target: Type) -> None:

@@ -8,6 +8,7 @@ from tests.sim import compaction
 from tests.sim.world import World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_a_batch_that_settles_after_a_fold_is_still_archived(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "PACE", CompactionPolicy(quiet=1.0, settled=6.0))

@@ -17,6 +17,7 @@ SAMPLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLE)
 def test_a_planted_bug_is_found(name: str) -> None:
     find = hunt_mutant(name, range(1, 21), seconds=30.0)

@@ -5,6 +5,7 @@ import pytest
 from tests.sim.world import World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4, 10))
 def test_no_job_of_a_paused_task_goes_on_after_a_freeze(seed: int) -> None:
     """There are more shards than places, so what the frozen node had waits until its tasks are paused."""

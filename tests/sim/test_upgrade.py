@@ -20,6 +20,7 @@ def find_upgrade_world(seconds: float) -> tuple[World, Upgrade]:
     raise AssertionError
 
 
+@pytest.mark.slow
 def test_the_mesh_goes_over_to_the_new_protocol_with_its_last_node() -> None:
     world, _ = find_upgrade_world(20.0)
     count = len(world.members)

@@ -35,6 +35,7 @@ def copy_via_snapshot(world: RandomWriters, of: Ledger, archived: list[str] | No
     return fresh
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 40))
 def test_compaction_changes_no_meaning(seed: int, steps: int) -> None:
@@ -49,6 +50,7 @@ def test_compaction_changes_no_meaning(seed: int, steps: int) -> None:
     assert all(item == meanings[-1] for item in meanings)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 30), st.integers(0, 30))
 def test_a_replica_continues_from_the_snapshot_of_another(seed: int, before: int, after: int) -> None:

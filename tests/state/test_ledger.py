@@ -154,6 +154,7 @@ def deliver_shuffled(world: RandomWriters, replica: Ledger) -> None:
         left = again
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 40))
 def test_replicas_are_equal_whatever_the_order(seed: int, steps: int) -> None:

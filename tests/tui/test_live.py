@@ -84,6 +84,7 @@ def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> 
     assert "1/1 nodes" in shown.stdout
 
 
+@pytest.mark.slow
 def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     folder = tmp_path / ".config" / "collect"
     folder.mkdir(parents=True)

@@ -336,6 +336,7 @@ async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypat
     writer.close()
 
 
+@pytest.mark.slow
 async def test_the_openapi_document_is_valid_and_complete(node: RunningNode, client: AsyncClient) -> None:
     from openapi_spec_validator import validate  # slow to import, and every test process collects this module
 

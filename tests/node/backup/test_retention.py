@@ -275,6 +275,7 @@ async def test_the_warning_about_a_failed_sweep_ends_with_its_cause(tmp_path: Pa
             assert not list(service.list_warnings())
 
 
+@pytest.mark.slow
 def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> None:
     def run(rows: int, context: str) -> None:
         collect.write_rows("aged", rows)

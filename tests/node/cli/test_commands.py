@@ -599,6 +599,7 @@ def test_another_node_answers_when_the_first_does_not(mesh: RunningNode, capsys:
     assert mesh.name in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [name.split() for name in COMMANDS], ids=" ".join)
 def test_every_command_explains_its_options_and_has_an_example(words: list[str], capsys: Capture) -> None:
     shown = run_cli(capsys, *words, "--help")[0]

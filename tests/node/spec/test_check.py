@@ -368,6 +368,7 @@ WORDS = st.sampled_from(["range", "incremental", "pause", "every 5m", "0 0 * * *
 TASKS = st.dictionaries(KEYS, JSON | PLUGIN_TABLES | SECTIONS | WORDS | st.lists(PLUGIN_TABLES, max_size=3), max_size=8)
 
 
+@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(JSON | TASKS)
 @example(

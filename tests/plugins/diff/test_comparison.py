@@ -83,6 +83,7 @@ async def test_rows_without_a_key_are_multisets() -> None:
         assert Counter(tuple(row.key.values()) for row in result.differences if row.kind == kind) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_memory")
 @pytest.mark.parametrize("key", [["b"], []])
 @pytest.mark.parametrize("is_shuffled", [False, True])
@@ -115,6 +116,7 @@ async def compare_values(
     return result
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(TYPES.flatmap(lambda kind: st.tuples(st.just(kind), generate_values(kind), generate_values(kind))))
 def test_each_form_of_a_value_equals_only_itself(case: tuple[Type, Any, Any]) -> None:

@@ -37,6 +37,7 @@ def send(records: Any) -> Any:
     return decode_batch(encode_batch(Batch("", records, 0, 1)), 1, max_bytes=LIMIT).records
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(st.text(), values, max_size=4), max_size=4))
 def test_records_keep_their_values_and_classes(records: list[dict[str, Any]]) -> None:
     assert describe(send(records)) == describe(records)

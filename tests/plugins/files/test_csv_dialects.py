@@ -228,6 +228,7 @@ async def test_the_name_of_the_file_may_be_a_field(tmp_path: Path) -> None:
     assert [record["shop"] for record in records] == ["north/x.csv", "south/x.csv"]
 
 
+@pytest.mark.slow
 async def test_a_header_of_very_many_columns_is_read_at_once(tmp_path: Path) -> None:
     """Each comparison with all other names took hours."""
     names = ",".join(f"c{number}" for number in range(300_000))

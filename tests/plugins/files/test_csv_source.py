@@ -33,6 +33,7 @@ async def read_csv(folder: Path, data: bytes, **changes: Any) -> tuple[list[Any]
     return records, rejected
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=150)
 @given(
     rows=st.lists(st.lists(CELLS, min_size=2, max_size=2), max_size=30),
@@ -162,6 +163,7 @@ async def test_a_field_without_end_is_one_dead_letter(tmp_path: Path, monkeypatc
     assert ["a field has more than" in letter.reason for letter in rejected] == [True]
 
 
+@pytest.mark.slow
 async def test_huge_fields_are_read_whole(tmp_path: Path) -> None:
     big = "é\n" * 1_500_000
     records, rejected = await read_csv(tmp_path, f'a,b\n1,"{big}"\n2,x\n'.encode(), shards=2)

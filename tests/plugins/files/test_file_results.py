@@ -69,6 +69,7 @@ class Killed(Exception):
     """The node is dead: each further step raises this too."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replaces", [False, True])
 async def test_a_node_may_die_at_any_step_of_publishing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaces: bool

@@ -102,6 +102,7 @@ async def resume_and_publish(base: Path, *, replaces: bool) -> None:
 
 
 # a dead process closes its files; a dead object leaves that to the collector
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("replaces", [False, True])
 async def test_a_crash_at_any_moment_loses_and_doubles_nothing(tmp_path: Path, replaces: bool) -> None:

@@ -53,6 +53,7 @@ def assert_complete(base: Path, end: int) -> None:
     assert query_duckdb(f"FROM '{base}/out/*/*.jsonl' ORDER BY ALL") == [*itertools.product("ab", range(1, end + 1))]
 
 
+@pytest.mark.slow
 async def test_a_crash_at_any_step_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     left = 0.0
 

@@ -205,6 +205,7 @@ def write_export(path: Path, ids: Iterable[int]) -> None:
             pyarrow.csv.write_csv(table, stream)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("keeps_name", [True, False])
@@ -273,6 +274,7 @@ def write_version(path: Path, ids: list[int], version: int) -> None:
     os.utime(path, (LONG_AGO + version,) * 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "name"), [(CsvSource, "a.csv"), (JsonlSource, "a.jsonl"), (ParquetSource, "a.parquet")]
 )
@@ -459,6 +461,7 @@ async def test_a_part_that_is_missing_is_collected_once(tmp_path: Path) -> None:
     assert sorted(await task._collect_ids(wanted)) == ["2", "3", "4"]
 
 
+@pytest.mark.slow
 async def test_thousands_of_small_files_need_few_shards(tmp_path: Path) -> None:
     for number in range(1200):
         write_file(tmp_path / f"{number:04d}.csv", f"id\n{number}\n")

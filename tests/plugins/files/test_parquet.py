@@ -162,6 +162,7 @@ async def test_many_partitions_do_not_fill_the_memory(tmp_path: Path, monkeypatc
     assert len(list((tmp_path / "out").rglob("*.parquet"))) == 30
 
 
+@pytest.mark.slow
 async def test_a_large_group_of_rows_needs_little_memory(tmp_path: Path) -> None:
     numbers = random.Random(1)
     table = pa.table({name: [numbers.randbytes(50).hex() for _ in range(80_000)] for name in "abc"})

@@ -61,6 +61,7 @@ def generate_column(kinds: st.SearchStrategy[Type]) -> st.SearchStrategy[tuple[T
     return kinds.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), min_size=1, max_size=5)))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(generate_column(TYPES))
 def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type, list[Any]]) -> None:
@@ -83,6 +84,7 @@ def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type,
             assert repr(to_plain_value(stored.to_pylist())) == repr(to_plain_value([None, *values]))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(generate_column(FLAT_TYPES), st.none() | FLAT_TYPES, st.booleans())
 def test_columns_and_rows_give_the_same_files_and_dead_letters(
@@ -180,6 +182,7 @@ async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> No
     assert task.select("v, to_microseconds(d)::VARCHAR", "ORDER BY v") == [("P14M3DT1.5S", None), (None, "-838:59:59")]
 
 
+@pytest.mark.slow
 @shared
 @needs_data
 @pytest.mark.parametrize(

@@ -129,6 +129,7 @@ async def compare_paths(source: Any, content: bytes, clean: bytes, data: st.Data
     return rows
 
 
+@pytest.mark.slow
 @generated
 @given(st.lists(RECORDS, min_size=1, max_size=15), CSV_OPTIONS, st.sampled_from(["\n", "\r\n"]), st.data())
 async def test_both_paths_read_polluted_csv_alike(
@@ -149,6 +150,7 @@ async def test_both_paths_read_polluted_csv_alike(
         raise
 
 
+@pytest.mark.slow
 @generated
 @given(st.lists(RECORDS, min_size=1, max_size=15), st.sampled_from([b"\n", b"\r\n"]), st.data())
 async def test_both_paths_read_polluted_json_lines_alike(
@@ -185,6 +187,7 @@ async def test_the_columns_have_the_values_that_python_reads(records: list[dict[
     assert from_csv.columnar_rows == from_json.columnar_rows == len(records)
 
 
+@pytest.mark.slow
 @settings(generated, max_examples=300)
 @given(st.lists(st.sampled_from(["a" * 30, ",", '"', '""', '","', "\n", "\r\n", "\r", " "]), max_size=12).map("".join))
 def test_arrow_reads_a_regular_block_as_python_does(text: str) -> None:

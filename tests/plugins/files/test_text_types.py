@@ -67,6 +67,7 @@ async def test_inference_is_conservative(tmp_path: Path, texts: str, expected: s
     assert (len(copy.rows), copy.letters) == (texts.count("|") + 1, {})
 
 
+@pytest.mark.slow
 @needs_data
 @pytest.mark.parametrize("name", ["airports.csv", "planes.csv", "weather.csv"])
 async def test_real_files_arrive_as_duckdb_reads_them(tmp_path: Path, name: str) -> None:
@@ -101,6 +102,7 @@ async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
     assert encoder.changed == {("columns that are not text", NA_WARNING): 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["01067", "+4930", "12E3"])
 async def test_a_code_outside_the_sample_does_not_become_a_number(tmp_path: Path, code: str) -> None:
     rows = f"1,{'x' * 200}\n" * 1000

@@ -400,6 +400,7 @@ async def crash_during(action: Any, at: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
@@ -417,6 +418,7 @@ async def test_a_publish_may_die_at_any_change(tmp_path: Path, place: Place | No
     assert at > 10
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", ["append", "one file"])
@@ -431,6 +433,7 @@ async def test_an_erasure_may_die_at_any_change(tmp_path: Path, scenario: str) -
         task.check([1, 2, 4, 6])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.campaign("s3-append", "s3-compact", "s3-one file")
@@ -459,6 +462,7 @@ async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: P
     assert at > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["compact", "append"])
 async def test_a_run_may_be_published_at_any_change_of_an_erasure(tmp_path: Path, scenario: str) -> None:
     for at in itertools.count():
@@ -479,6 +483,7 @@ async def test_a_run_may_be_published_at_any_change_of_an_erasure(tmp_path: Path
         task.check([1, 2, 4])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", ["append", "compact", "one file"])
 async def test_nodes_that_race_store_each_record_once(tmp_path: Path, scenario: str) -> None:

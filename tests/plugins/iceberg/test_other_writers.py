@@ -72,6 +72,7 @@ async def test_a_folder_without_a_clear_newest_version_is_refused(tmp_path: Path
         await read_table(tmp_path, "t")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_equality_deletes_are_applied(tmp_path: Path, seed: int) -> None:
     """`make interop` compares this model with Spark."""

@@ -103,6 +103,7 @@ async def test_a_time_column_of_the_user_keeps_its_type(place: Place) -> None:
     assert place.read_rows() == rows
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 async def test_values_survive_the_rewrite_of_their_file(place: Place, data: st.DataObject) -> None:

@@ -83,6 +83,7 @@ async def test_scattered_updates_stay_within_the_limit(lake: TimedLake) -> None:
     assert lake.reports[-1].day_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["time", "restart", "shutdown", "publish", "count", "load", "truncate"])
 async def test_an_event_ends_the_wait(lake: TimedLake, event: str) -> None:
     mirror = await start_waiting(lake)

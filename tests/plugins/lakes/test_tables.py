@@ -76,6 +76,7 @@ async def test_the_source_keeps_the_contract(lake: Lake) -> None:
     await check_source(lake.kind.source, options, roots=FolderRoots(lake.root), expected=records, sizes=(1, 100))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 async def test_values_of_any_type_are_stored_exactly_or_refused(lake: Lake, data: st.DataObject) -> None:
@@ -144,6 +145,7 @@ async def test_columns_are_added_and_widened(lake: Lake) -> None:
     assert lake.read_rows() == [{"id": "x"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition", [[], ["group", "at:month"]])
 async def test_the_last_row_of_a_key_wins(lake: Lake, monkeypatch: pytest.MonkeyPatch, partition: list[str]) -> None:
     monkeypatch.setattr(merging, "MAX_KEYS", 25)
@@ -334,6 +336,7 @@ class Mirror:
         return sorted((at["id"], at["v"]) for at in self._lake.read_rows(table) if at.get("_change") != "delete")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_delete", ["delete", "keep", "soft_delete"])
 async def test_a_mirror_follows_random_changes(lake: Lake, on_delete: str) -> None:
     chance, mirror, rows, load = random.Random(on_delete), Mirror(lake, on_delete), dict[int, str](), ""

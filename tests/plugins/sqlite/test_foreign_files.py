@@ -53,6 +53,7 @@ def read_table(db: Any, name: str) -> tuple[list[str], list[list[str]]]:
     return [column for column, *_ in cursor.description], sorted([*map(str, row)] for row in cursor.fetchall())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sink", ["copy.db", "copy.duckdb"])
 def test_all_tables_arrive(tmp_path: Path, sink: str) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "map.gpkg")) as source:

@@ -46,6 +46,7 @@ async def copy_hashes(folder: Path, source: dict[str, Any], mode: str = "full") 
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["csv", "jsonl", "parquet", "duckdb", "sqlite"])
 async def test_files_have_the_same_hashes(tmp_path: Path, kind: str) -> None:
     statements = [CREATE.format(scale=3, timestamp="timestamp"), INSERT.format(1)]

@@ -358,6 +358,7 @@ def test_a_tenant_runs_no_function(route: Route) -> None:
         route.client.submit(spec)
 
 
+@pytest.mark.slow
 def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route, node: RunningNode) -> None:
     spec = route.build_spec("edited.py:run", **INCREMENTAL)
     route.client.run(spec)

@@ -109,6 +109,7 @@ def describe_result(batch: Batch) -> tuple[Schema, list[bytes], list[tuple[bytes
     return batch.schema, rows, [(to_json(to_json_value(letter.raw)), letter.reason) for letter in batch.rejected]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(generate_batches(), generate_options())
 def test_columns_and_rows_give_the_same_result(batch: tuple[Schema, list[Any]], options: dict[str, Any]) -> None:
@@ -125,6 +126,7 @@ def test_columns_and_rows_give_the_same_result(batch: tuple[Schema, list[Any]], 
     assert describe_outcome(build_columns(schema, records)) == describe_outcome(records)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", WORDS)
 def test_each_text_is_cast_alike_on_both_paths(word: str) -> None:
     schema, options = build_schema(a="text"), {"types": {"a": word}}

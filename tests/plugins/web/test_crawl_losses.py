@@ -50,6 +50,7 @@ async def shop(site: Site) -> Site:
     return site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [

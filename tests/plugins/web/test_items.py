@@ -105,6 +105,7 @@ async def crawler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncItera
         yield Crawler(shop, tmp_path)
 
 
+@pytest.mark.slow
 @each_way
 @pytest.mark.parametrize("interrupts", [False, True])
 async def test_each_product_comes_once_and_then_only_changes(crawler: Crawler, way: Any, *, interrupts: bool) -> None:
@@ -157,6 +158,7 @@ async def test_streams_have_their_own_records(crawler: Crawler) -> None:
     assert sorted(record["Value"] for record in found["properties"]) == sorted(f"{n * 10} g" for n in range(1, 22))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["full", "incremental"])
 @pytest.mark.parametrize(
     ("way", "old", "named"),
@@ -193,6 +195,7 @@ async def test_a_few_items_and_optional_fields_may_lose_their_values(crawler: Cr
     assert [record["price"] for record in await crawler.crawl(**options)] == [None] * 21
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/category/tea", "/category/tea?page=2", "/products/3"])
 @pytest.mark.parametrize("way", ["pages", "details", "a key of the detail page"])
 async def test_a_partial_crawl_deletes_nothing(crawler: Crawler, way: str, path: str) -> None:

@@ -40,6 +40,7 @@ def run_package_tests(package: Path) -> None:
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 async def test_a_new_source_and_a_new_sink_work_at_once(tmp_path: Path, site: Path) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --of-another-project")
     assert run_command(["plugins", "new", "my-zones"]) == 0

@@ -44,6 +44,7 @@ def test_a_folder_of_tables_is_read_back(file_format: str) -> None:
     assert read_tables("back.db") == read_tables("shop.db")
 
 
+@pytest.mark.slow
 def test_one_table_is_read_back_with_its_partitions_and_a_lost_part_is_reported() -> None:
     read_result("shop.db", "lake/", "--set", 'sink.partition=["city"]')
     read_result("lake/orders", "back.db")

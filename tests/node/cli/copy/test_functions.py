@@ -59,6 +59,7 @@ def test_the_functions_of_the_caller_run_in_its_process() -> None:
     assert pq.read_table("out.parquet").to_pylist() == [{"id": 1, "price": Decimal("2.99"), "share": 1, "n": 1}]
 
 
+@pytest.mark.slow
 def test_a_function_that_changes_its_own_state_continues_its_copy() -> None:
     seen = []
 
@@ -89,6 +90,7 @@ def test_a_wrong_function_is_refused_at_once(function: Any, reason: str) -> None
         copy("shop.db", "out.db", transform=function)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sink", ["out.db", "out.csv"])
 def test_a_sample_asks_before_it_replaces_a_whole_copy(sink: str) -> None:
     def count_rows() -> int:

@@ -72,6 +72,7 @@ SYSTEMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_the_objects_of_each_system_are_named(system: str, request: pytest.FixtureRequest) -> None:
     result = read_result(create_shop(system, request, SHOP), "copy.db")
@@ -214,6 +215,7 @@ def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
     return url, "--sink-table", "raw_{stream}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "files", "delta", "mongodb", "clickhouse", "sqlalchemy"])
 @pytest.mark.campaign("clickhouse", "files", "delta", "sqlalchemy")
 def test_the_copy_of_a_dropped_table_is_named(kind: str, request: pytest.FixtureRequest) -> None:
@@ -246,6 +248,7 @@ def test_a_label_is_explained_once_and_invalid_text_names_its_table(postgresql: 
     assert "table notes: " in read_error(shop, "copy.csv", "-t", "notes")[1]
 
 
+@pytest.mark.slow
 def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: pytest.FixtureRequest) -> None:
     shop = create_shop("sqlite", request, ['CREATE TABLE t ("" text); INSERT INTO t VALUES (7); CREATE TABLE u (a)'])
     result = read_result(shop, "copy.db", code=3)

@@ -4,9 +4,12 @@ import contextlib
 import re
 import sqlite3
 
+import pytest
+
 from tests.node.cli.copy.conftest import read_result
 
 
+@pytest.mark.slow
 def test_the_warning_is_dismissed_without_starting_over() -> None:
     command = ("a.db", "b.db", "--table", "t", "--incremental", "id")
     with contextlib.closing(sqlite3.connect("a.db", isolation_level=None)) as db:

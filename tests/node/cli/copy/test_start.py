@@ -69,6 +69,7 @@ def test_a_forked_worker_holds_nothing_of_the_command_and_dies_with_it() -> None
     block_until(lambda: not (worker.is_running() and Path(f"/proc/{worker.pid}/exe").exists()))  # a zombie has none
 
 
+@pytest.mark.slow
 async def test_the_services_of_a_mesh_start_when_a_plugin_needs_them() -> None:
     async def list_items(_: web.Request) -> web.Response:
         return web.json_response([{"id": 1}])

@@ -33,6 +33,7 @@ CHANGED = "the mask_key HASH_KEY has changed"
 BY_ID = {"mode": "incremental", "incremental": {"field": "id"}}
 
 
+@pytest.mark.slow
 def test_the_shards_of_a_full_run_use_one_key(origin: Origin) -> None:
     origin.execute(
         "WITH RECURSIVE n(id) AS (SELECT 3 UNION ALL SELECT id + 1 FROM n WHERE id < 40000) "
@@ -75,6 +76,7 @@ def test_a_retry_uses_the_key_of_its_run(origin: Origin) -> None:
         (origin.folder / "2.json").unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, BY_ID], ids=["full", "incremental"])
 def test_a_comparison_uses_the_key_of_the_copy(origin: Origin, more: dict[str, Any]) -> None:
     origin.write_table(build_rows(), "cities")
@@ -89,6 +91,7 @@ def test_a_comparison_uses_the_key_of_the_copy(origin: Origin, more: dict[str, A
     origin.collect("diff NAME --stream people")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, BY_ID], ids=["full", "incremental"])
 def test_a_replay_uses_the_key_of_the_copy(origin: Origin, more: dict[str, Any]) -> None:
     origin.execute("UPDATE people SET city = iif(id = 1, '1', 'two')")
@@ -123,6 +126,7 @@ def test_a_replay_into_a_sink_without_history_uses_the_key_of_its_dead_letter(or
     origin.collect("task retry NAME --file letters.jsonl --yes --wait")
 
 
+@pytest.mark.slow
 def test_a_dead_letter_with_the_hash_of_an_earlier_key_is_not_replayed(origin: Origin) -> None:
     origin.execute("UPDATE people SET city = iif(id = 1, '1', 'two')")
     origin.options = {"plugin": "sql", "path": origin.options["path"], "table": "people"}

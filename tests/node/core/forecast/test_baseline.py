@@ -73,6 +73,7 @@ def score_detection(series: Iterable[Series], holidays: set[dt.date]) -> Detecti
     return DetectionScore(len(false), shares, 30 * mean(false), mean(inside))
 
 
+@pytest.mark.slow
 @flights.needs_flights
 def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
     holidays = {dt.date(2013, month, day) for month, a, b in HOLIDAYS for day in range(a, b + 1)}

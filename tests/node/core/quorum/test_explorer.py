@@ -11,6 +11,7 @@ SEEDS = int(os.environ.get("LEASE_SEEDS", "25"))
 FIRST_SEED = int(os.environ.get("LEASE_SEED", "1"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4])
 def test_i3_no_two_nodes_hold_the_same_lease(size: int) -> None:
     seen: Counter[str] = Counter()

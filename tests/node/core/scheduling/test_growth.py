@@ -40,6 +40,7 @@ def count_lines_per_shard(count: int) -> float:
     return lines / count
 
 
+@pytest.mark.slow
 def test_the_cost_per_shard_does_not_grow_with_the_shard_count() -> None:
     assert count_lines_per_shard(1000) < 1.2 * count_lines_per_shard(100)
 
@@ -93,6 +94,7 @@ def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
         assert [shard.id for shard in reader.list_shards(run, slice(2), by_state=True)] == SHARD_KEYS[1:3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["t", "other"])
 def test_thousands_of_tasks_that_no_node_can_run_hold_up_no_others(tenant: str) -> None:
     desk = CoreHarness()

@@ -158,6 +158,7 @@ async def test_a_crash_at_any_step_changes_nothing(place: CsvCopyHarness, step: 
     assert place.count_published_rows() == place.count_source_rows()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_racing_executors_change_nothing(place: CsvCopyHarness, seed: int) -> None:
     print("seed", seed)
@@ -173,6 +174,7 @@ async def test_racing_executors_change_nothing(place: CsvCopyHarness, seed: int)
     assert place.count_published_rows() == place.count_source_rows()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 async def test_two_nodes_whose_workers_are_killed_change_nothing(place: CsvCopyHarness) -> None:
     """Both run the same shards in worker processes; workers die again and again."""

@@ -90,6 +90,7 @@ def rename_job(job_: Job, task: str, **fields: Any) -> Job:
     return replace(job_, key=replace(job_.key, task=task), **fields)
 
 
+@pytest.mark.slow
 async def test_thousands_of_small_jobs_share_the_loop(desk: Desk, store: StoreFactory) -> None:
     sink, stored = store()
     jobs = [rename_job(job({"total": 3}, sink, kind="solo"), f"task-{n}", token=(1, "n", n)) for n in range(3000)]

@@ -319,6 +319,7 @@ async def test_the_alert_about_a_new_column_ends_when_it_is_accepted(node: Runni
     await wait_for_plugin_alerts(client, "people")
 
 
+@pytest.mark.slow
 async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
     now, courier = datetime.now(UTC), AlertSender(Secrets(None), NetworkRules())

@@ -187,6 +187,7 @@ async def test_a_new_tenant_reaches_neither_the_tasks_nor_the_counts_of_the_form
                     await current.submit_task({**YEARLY_TASK, "name": "former"})
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_away_brings_nothing_back(tmp_path: Path) -> None:
     """Each node runs alone for a while. The second one still serves the deleted tenant, which makes more things."""
     with closing(RunningNode(tmp_path, "a")) as first, closing(RunningNode(tmp_path, "b", join=first.token)) as second:

@@ -364,6 +364,7 @@ async def test_a_column_that_the_user_has_changed_is_left_alone(pg: Loader) -> N
     assert pg.read_columns()["n"] == "numeric(3,1)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "server", ["postgresql", pytest.param("postgresql without pgpq", marks=pytest.mark.slow), "mariadb", "sqlite"]
 )

@@ -109,6 +109,7 @@ EXPRESSIONS = (
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(st.dictionaries(st.sampled_from("ab"), VALUES), max_size=6), st.sampled_from(EXPRESSIONS), st.booleans()
