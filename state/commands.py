@@ -89,6 +89,7 @@ class ChangeRetryPolicy(Edit, frozen=True):
 class ReplaceSpec(Edit, frozen=True):
     """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
+    `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
     """
 
     kind = "replace"
@@ -97,6 +98,7 @@ class ReplaceSpec(Edit, frozen=True):
     rescheduled: bool = False
     edited: bool = False
     cursor: Any = msgspec.UNSET
+    checkpoint_key: str = ""
 
 
 class CommandSites(Command, frozen=True):

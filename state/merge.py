@@ -136,6 +136,8 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The runs that the user marked as normal."""
     abandoned: frozenset[str] = frozenset()
     """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
+    checkpoint_key: str = ""
+    """The first one that an edit has brought."""
 
     def is_cancelled(self, request: RunRequest) -> bool:
         return request.revision <= self.cancelled_at
@@ -259,6 +261,8 @@ def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact
         state.update(cursor=None, cursor_revision=0)
     if command.rescheduled:
         state["rescheduled_ms"] = fact.at_ms
+    if command.checkpoint_key:
+        state.setdefault("checkpoint_key", command.checkpoint_key)
 
 
 def _merge_overrides(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> dict[str, Any] | None:

@@ -78,6 +78,11 @@ class _Protections:
         return self.renamed.get(name, name)
 
 
+def may_hide_values(specs: bytes) -> bool:
+    """Check canonical specs without decoding them."""
+    return b'"transform"' in specs
+
+
 def hides_values(spec: TaskSpec) -> bool:
     return any(map(_is_hiding_step, list_all_transforms(spec)))
 

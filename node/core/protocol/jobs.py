@@ -123,7 +123,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
     `related`: only for a job that publishes a stream together with others: the jobs that publish these.
-    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0.
+    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0,
+    and for bulk tasks without a transform.
     """
 
     key: JobKey

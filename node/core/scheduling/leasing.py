@@ -22,6 +22,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.scheduling.timing import NodeSpeeds
 from node.spec import effective
+from node.spec.masks import may_hide_values
 from sharding.ids import TaskId, format_task_ids, parse_task_id
 from sharding.ownership import Token
 from sharding.placement import choose_node
@@ -399,6 +400,7 @@ class Leasing:
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
         specs = ledger.get_specs(group.batch, indices)
         keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.batch, indices)]
+        joined = b"".join(specs)
         first = Job(
             key=keys[0],
             tenant=group.tenant,
@@ -407,10 +409,10 @@ class Leasing:
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
-            checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]),
+            checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]) if may_hide_values(joined) else "",
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
-        if b'"limits"' in b"".join(specs):
+        if b'"limits"' in joined:
             return [_apply_rate_limit(job) for job in bundle]
         return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
 
@@ -447,15 +449,17 @@ class Leasing:
         shard.rate = None if shard is run.step else task.get_rate_share()
         nodes = len(self.scheduler.ownership.get_live_nodes())
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
-        job = msgspec.structs.replace(job, checkpoint_key=self._choose_checkpoint_key(task.group))
+        job = msgspec.structs.replace(
+            job, checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key)
+        )
         self._send_jobs(node, [self._route_job(job, task.needs, node)])
 
-    def _choose_checkpoint_key(self, group: TaskGroup) -> str:
+    def _choose_checkpoint_key(self, group: TaskGroup, edit_key: str = "") -> str:
         """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
         live = self.scheduler.ownership.get_live_nodes()
         if any(not facts.decrypts_checkpoints and node in live for node, facts in self.node_facts.items()):
             return ""  # that node may have to continue the shard
-        return group.checkpoint_key or group.key
+        return group.checkpoint_key or edit_key or group.key
 
     def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId) -> Job:
         sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}")

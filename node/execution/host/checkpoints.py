@@ -63,6 +63,8 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         return replace(batch, start=self.encrypt(batch.start), end=self.encrypt(batch.end), max_cursor=None)
 
     def encrypt_checkpoint(self, plain: Checkpoint) -> Checkpoint:
+        if not self.encrypts:
+            return plain
         return Checkpoint(self.encrypt(plain.position), plain.committed_records, self.encrypt(plain.max_cursor))
 
     def decrypt_checkpoint(self, stored: Checkpoint) -> Checkpoint:

@@ -57,7 +57,7 @@ from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
-from node.execution.host.checkpoints import CheckpointCipher
+from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.grants import Grant, Grants
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -284,13 +284,14 @@ class JobPlugins:
             self._binder = NameBinder(self.job, self._task_spec, self.registry, self.warn, command)
         return self._binder
 
-    @functools.cached_property
+    @property
     def checkpoints(self) -> CheckpointCipher:
         """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
-        key = self.job.checkpoint_key
+        if not (key := self.job.checkpoint_key):
+            return NO_CIPHER
         return CheckpointCipher(
             key=key,
-            encrypts=bool(key) and self.binder.hides and not self.writes_to_buffer,
+            encrypts=self.binder.hides and not self.writes_to_buffer,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),
         )
 

@@ -51,6 +51,7 @@ from node.core.scheduling.stream_state import collect_stream_states, has_separat
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
+from node.security.keyring import KeyRing
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
@@ -70,7 +71,7 @@ from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.leftovers import list_leftover_warnings
-from node.spec.masks import hides_cursor
+from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
 from node.spec.streams import (
     extract_sink_identities,
@@ -468,8 +469,13 @@ class TaskChanger:
     """Answers the calls of `TaskControls` for the slots that this node holds."""
 
     def __init__(
-        self, store: TaskStore, registry: Registry, list_connections: Callable[[], Mapping[str, ConnectionInfo]]
+        self,
+        store: TaskStore,
+        registry: Registry,
+        list_connections: Callable[[], Mapping[str, ConnectionInfo]],
+        ring: KeyRing,
     ) -> None:
+        self._ring = ring
         self._store = store
         self._registry = registry
         self._list_connections = list_connections
@@ -613,7 +619,7 @@ class TaskChanger:
             case "patch":
                 commands = list(_patch_spec(options))
             case "replace":
-                commands = _replace_spec(reader, options, run_key, self._registry)
+                commands = _replace_spec(reader, options, run_key, self._registry, self._ring)
             case "state":
                 commands = [_set_cursor(reader, options.cursor, self._registry, self._list_connections())]
             case "normal" | "unusual":
@@ -937,7 +943,9 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
         yield ChangeRetryPolicy(options.retry)
 
 
-def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
+def _replace_spec(
+    reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry, ring: KeyRing
+) -> list[Command]:
     canonical = options.spec
     spec = decode_spec(canonical)
     before = reader.effective.spec
@@ -952,6 +960,8 @@ def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, reg
     if options.reload and (starts_over or list_stream_warnings(before, spec, registry)):
         _require_reloadable(reader, spec, registry)
         edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
+    if not (spec.name or hides_values(before)) and hides_values(spec):
+        edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.batch))
     commands: list[Command] = [edit]
     if _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += _restart_open_run(reader, StartRun(name_run("run", reader, run_key)))

@@ -94,7 +94,7 @@ class TaskService(Service):
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
             TaskCreator(store, host.registry, host.ring),
-            TaskChanger(store, host.registry, host.health.list_connections),
+            TaskChanger(store, host.registry, host.health.list_connections, host.ring),
             search,
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),

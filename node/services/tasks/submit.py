@@ -38,6 +38,7 @@ from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
 from node.spec.connections import extract_identity
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
+from node.spec.masks import may_hide_values
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
@@ -384,11 +385,12 @@ class TaskCreator:
             else:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
+                needs_key = submission.name or may_hide_values(b"".join(submission.specs))
                 origin = SubmitOrigin(
                     node=call.origin,
                     writer=self._core.writer,
                     roots=call.roots,
-                    checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch),
+                    checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch) if needs_key else "",
                     slots=self._core.config.slots,
                 )
                 facts += user_facts.build_submit_facts(
