@@ -98,7 +98,7 @@ def hides_cursor(spec: TaskSpec, stream: str) -> bool:
     for index, step in enumerate(steps):
         if step["plugin"] not in ("fields", "schema") or "." in name:  # its later name is unknown
             return any(map(_is_hiding_step, steps[index:]))
-        if name in (*step.get("mask", ()), *step.get("drop", ())) or name not in (step.get("keep") or [name]):
+        if name in (*step.get("mask", ()), *step.get("drop", ())) or name not in (_get_kept_fields(step) or [name]):
             return True
         name = step.get("rename", {}).get(name, name)
     return False
@@ -116,7 +116,13 @@ def conceal_cursor(spec: TaskSpec, stream: str, cursor: Any) -> Any:
 
 def _is_hiding_step(step: PluginTable) -> bool:
     """A transform of another package may hide any field."""
-    return step["plugin"] not in ("fields", "schema", "python") or any(map(step.get, ("mask", "drop", "keep", "masks")))
+    is_foreign = step["plugin"] not in ("fields", "schema", "python")
+    return is_foreign or bool(_get_kept_fields(step)) or any(map(step.get, ("mask", "drop", "masks")))
+
+
+def _get_kept_fields(step: PluginTable) -> list[str] | None:
+    """Return the only fields that pass a built-in step, if it lists them."""
+    return step.get("fields" if step.get("new_fields") == "discard" else "keep")
 
 
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[PluginTable]) -> list[PluginTable]:

@@ -103,7 +103,7 @@ class SchemaTransform(Transform[SchemaOptions]):
         if known and options.new_fields != "evolve":  # a field may be declared although no record has it
             batch = msgspec.structs.replace(batch, schema=_keep_known_fields(batch.schema, known))
         if new and known and options.new_fields == "discard":
-            return _drop_fields(batch, new)
+            return _drop_fields(batch, new, shows_examples=not options.fields)
         self._record_new_fields(stream, new)
         return batch
 
@@ -151,7 +151,7 @@ def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
     return msgspec.structs.replace(batch, records=records, rejected=rejected, origins=traced)
 
 
-def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
+def _drop_fields(batch: Batch, new: Sequence[str], *, shows_examples: bool) -> Batch:
     """Return the batch without the new fields, and with the number of values that this leaves out."""
     given = batch.records
     dropped = []
@@ -164,7 +164,7 @@ def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
         if count:
             reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
             example = values[0] if isinstance(values[0], str) else to_text(to_json_value(values[0]))
-            dropped.append(Dropped(reason, count, str(example), expected=True))
+            dropped.append(Dropped(reason, count, str(example) if shows_examples else "", expected=True))
     return msgspec.structs.replace(remove_fields(batch, new), dropped=dropped)
 
 

@@ -285,13 +285,17 @@ class JobPlugins:
         return self._binder
 
     @property
-    def checkpoints(self) -> CheckpointCipher:
+    def needs_encryption(self) -> bool:
         """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
+        return hides_values(self._task_spec) and not self.writes_to_buffer
+
+    @property
+    def checkpoints(self) -> CheckpointCipher:
         if not (key := self.job.checkpoint_key):
             return NO_CIPHER
         return CheckpointCipher(
             key=key,
-            encrypts=self.binder.hides and not self.writes_to_buffer,
+            encrypts=self.needs_encryption,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),
         )
 

@@ -42,6 +42,7 @@ from node.core.protocol.jobs import (
     hash_position,
 )
 from node.execution.host.binding import suggest_name
+from node.execution.host.checkpoints import UNENCRYPTED_WARNING
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
@@ -152,6 +153,7 @@ class JobRun:
             return await self._compare_task()
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
+        self._warn_of_plain_checkpoints()
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
@@ -197,6 +199,11 @@ class JobRun:
                 return _describe_result(await self._handle_slot())
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
+
+    def _warn_of_plain_checkpoints(self) -> None:
+        job = self.job
+        if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.needs_encryption:
+            self.plugins.warn(UNENCRYPTED_WARNING)
 
     async def _compare_task(self) -> dict[str, Any]:
         from node.execution.jobs.diff_job import DiffJob

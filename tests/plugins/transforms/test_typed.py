@@ -290,7 +290,7 @@ def test_unreadable_json_is_a_dead_letter() -> None:
 def test_new_columns_are_discarded_from_records_and_schema() -> None:
     schema = build_schema(("id",), id="integer", day="date")
     records = [{"id": 1, "day": dt.date(2024, 1, 31)}]
-    transform = make_transform({}, new_fields="discard", fields=["id"])
+    transform = make_transform({"": ["id"]}, new_fields="discard")
     for batch in (records, build_columns(schema, records)):
         result = transform.apply(Batch("", batch, None, 1, schema=schema))
         assert (type(result.records), list(result.records)) == (type(batch), [{"id": 1}])

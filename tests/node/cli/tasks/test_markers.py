@@ -64,6 +64,16 @@ def test_a_table_leaves_no_marker(mesh: RunningNode, origin: Origin, plugin: str
     check_answers(mesh, origin)
 
 
+def test_a_field_that_a_schema_does_not_list_leaves_no_marker(mesh: RunningNode, origin: Origin) -> None:
+    create_members(origin.folder / "source.db", "members")
+    origin.options = {"plugin": "sql", "path": origin.options["path"], "table": "members"}
+    discard = {"plugin": "schema", "new_fields": "discard", "fields": ["id"]}
+    origin.write_task({"plugin": "jsonl", "path": f"{origin.name}/out"}, transform=[discard], **INCREMENTAL)
+    assert not MARKERS.search(origin.run())
+    assert list_leaks(origin.folder / "out") == []
+    check_answers(mesh, origin)
+
+
 @pytest.mark.parametrize("more", [{}, INCREMENTAL], ids=["full", "incremental"])
 def test_many_tables_leave_no_marker(mesh: RunningNode, origin: Origin, more: dict[str, Any]) -> None:
     for number in range(5):

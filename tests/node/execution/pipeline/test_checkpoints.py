@@ -16,7 +16,9 @@ from tests.node.execution.pipeline.test_lost_mask_keys import COPY, PAST, create
 @pytest.mark.parametrize("first_key", ["", "own"], ids=["plain", "encrypted"])
 async def test_a_shard_continues_from_the_checkpoint_of_its_sink(tmp_path: Path, first_key: str) -> None:
     task = create_file_task(tmp_path, COPY)
-    [plan] = (await task.run_job("plan", checkpoint_key=first_key)).plans
+    planned = await task.run_job("plan", checkpoint_key=first_key)
+    assert ("upgrade all nodes" in str(planned.counts.warnings)) == (not first_key)
+    [plan] = planned.plans
     assert (await task.run_job("plan", checkpoint_key="own")).plans[0].key == plan.key
     fields = {"plan": plan, "past": PAST, "replaces": True, "attempt": 2}
     assert (await task.run_job("solo", dead_budget=0, checkpoint_key=first_key, **fields)).position is not None
@@ -37,6 +39,8 @@ async def test_a_shard_continues_from_the_checkpoint_of_its_sink(tmp_path: Path,
         ([use_fields(keep=["id"])], "***"),
         ([use_fields(rename={"at": "day"}), use_fields(drop=["day"])], "***"),
         ([{"plugin": "python", "masks": True}], "***"),
+        ([{"plugin": "schema", "new_fields": "discard", "fields": ["at"]}], "4711"),
+        ([{"plugin": "schema", "new_fields": "evolve", "fields": ["id"]}], "4711"),
         ([{"plugin": "opaque"}], "***"),
     ],
     ids=str,
