@@ -5,6 +5,7 @@ its own position, so an older run cannot commit any more, and the shards of one 
 
 With `on_delete`, `_collect_keys` has each key that the task has written, with the last run that had it. A full run
 deletes or marks the documents of the other runs' keys. So documents from elsewhere stay, and none gets a version field.
+A run that starts over records its keys in any case, to count the documents that it leaves behind.
 """
 
 import datetime as dt
@@ -14,12 +15,13 @@ from typing import Any
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
 from collect_node.plugin.runs import rank_run, require_current_run
 from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_missed_deletes
+from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.sites import DELETE_CHUNK, TASKS, match_site
 from plugins.mongodb.staging import POSITIONS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.mongodb.verify import record_deletions
+from plugins.mongodb.verify import read_history, record_deletions
 from plugins.table_names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
@@ -50,6 +52,15 @@ async def fence_older_runs(target: Collection, context: SinkContext) -> None:
     rank = rank_run(context.generation, context.run)
     if older := [shard["_id"] async for shard in others if rank_run(shard.get("generation", 0), shard["run"]) < rank]:
         await positions.update_many({"_id": {"$in": older}}, {"$set": {"superseded": True}})
+
+
+async def track_refresh(target: Collection, context: SinkContext) -> bool:
+    """Return whether the task is starting over. That is noted, because it lasts until a run is published completely."""
+    tasks = target.database[TASKS]
+    task = _match_task(target, context.task)
+    if context.generation > (await read_history(target, context.task)).generation:
+        await tasks.update_one(task, {"$set": {"refresh": context.generation}})
+    return await tasks.find_one({**task, "refresh": context.generation}) is not None
 
 
 class SeenKeys:
@@ -87,14 +98,34 @@ class SeenKeys:
                 return
             await self._sweep_documents(run, is_soft=on_delete == "soft_delete")
             state = await tasks.find_one(task) or {}
-            if "min_documents" in state and state.get("on_delete") != on_delete:
-                await self._report_missed_deletes(on_delete, context)
+            if "min_documents" in state and state.get("on_delete") != on_delete and "refresh" not in state:
+                await self._report_missed_deletes(run, on_delete, context)
         await tasks.update_one(task, {"$set": {"on_delete": on_delete}})
 
-    async def _report_missed_deletes(self, on_delete: OnDelete, context: PluginContext) -> None:
+    async def finish_refresh(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
+        """If the run has started over, warn of the documents that it has not written."""
+        tasks = self._target.database[TASKS]
+        task = {**_match_task(self._target, run.task), "refresh": run.generation}
+        if not (run.complete and await tasks.find_one(task)):
+            return
+        if (kept := await self._count_unseen(run, on_delete, context.site)) > 0:
+            context.warn(
+                f"the collection {self._target.name!r} keeps {format_count(kept, 'document')} that this run did not "
+                "copy, because an upsert into MongoDB does not remove them when it starts over; delete them yourself, "
+                f"or empty the collection and run `{context.refresh_command}`"
+            )
+        await tasks.update_one(task, {"$unset": {"refresh": ""}})
+        if on_delete == "keep":
+            await self._keys.delete_many(self._owner)
+
+    async def _count_unseen(self, run: RunSummary, on_delete: OnDelete, site: str) -> int:
         live = {DELETED_AT: None} if on_delete == "soft_delete" else {}
-        documents = await self._target.count_documents({**live, **match_site(context.site)})
-        if (missed := documents - await self._keys.count_documents(self._owner)) > 0:
+        documents = await self._target.count_documents({**live, **match_site(site)})
+        seen: int = await self._keys.count_documents({**self._owner, "run": {"$gte": run.run}})
+        return documents - seen
+
+    async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
+        if (missed := await self._count_unseen(run, on_delete, context.site)) > 0:
             remedy = f"empty the collection and run `{context.refresh_command}`"
             context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
 

@@ -269,9 +269,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             await publish_run(target, run, self.context)
             if run.key:
                 seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
-                await seen_keys.apply_on_delete(
-                    run, choose_on_delete(self.options.on_delete, changes=False), self.context
-                )
+                on_delete = choose_on_delete(self.options.on_delete, changes=False)
+                await seen_keys.apply_on_delete(run, on_delete, self.context)
+                await seen_keys.finish_refresh(run, on_delete, self.context)
             await verify.record_published_count(target, run, self.context.site)
 
     @staticmethod
@@ -445,7 +445,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         self._transactions = await self._has_transactions()
         self._has_joined = not self.context.site and await verify.has_joined_collection(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
-        if choose_on_delete(self.options.on_delete, changes=False) != "keep":
+        is_refresh = await runs.track_refresh(self._target, context)
+        if is_refresh or choose_on_delete(self.options.on_delete, changes=False) != "keep":
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
             await self._seen_keys.create_index()
         if not self.context.site:

@@ -121,6 +121,22 @@ def test_a_late_on_delete_counts_the_documents_that_it_misses(mongodb: str) -> N
         assert client.get_default_database().t.distinct("at") == [3]
 
 
+@pytest.mark.core
+def test_a_refresh_counts_the_documents_that_it_leaves(mongodb: str) -> None:
+    url = f"{mongodb}/t{uuid.uuid4().hex}?directConnection=true"
+    arguments = ("shop.db", url, *KEY, *CURSOR, "--yes")
+    create_table("shop.db", 1, 2, 3)
+    read_result(*arguments)
+    assert read_result(*arguments, "--full-refresh").warnings == []
+    run_sql("shop.db", "DELETE FROM t WHERE id < 3")
+    (warning,) = read_result(*arguments, "--full-refresh").warnings
+    assert re.search(r"keeps 2 documents .* --full-refresh$", warning)
+    assert read_result(*arguments).warnings == []
+    with MongoClient[dict[str, Any]](url) as client:
+        assert client.get_default_database().t.distinct("at") == [1, 2, 3]
+        assert client.get_default_database()["_collect_keys"].count_documents({}) == 0
+
+
 @pytest.mark.parametrize("options", [("--table", "t"), ()])
 def test_a_new_column_is_named_until_a_reload_fills_it(options: tuple[str, ...]) -> None:
     create_table("shop.db", 1, 2)
