@@ -21,6 +21,13 @@ _decode = msgspec.json.Decoder(Record).decode
 _decode_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number).decode
 
 
+CONNECTED = "0.."
+"""The position of a queue before its first message. It belongs to no reader, so it acknowledges nothing.
+
+A continuous task stores it once it has connected, because only a task with a checkpoint outlasts an outage.
+"""
+
+
 def to_idle_seconds(idle_timeout: float | Literal["never"]) -> float:
     return math.inf if idle_timeout == "never" else idle_timeout
 

@@ -25,7 +25,7 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.options import Idle, about
-from plugins.messages import MessageFormat, decode_message
+from plugins.messages import CONNECTED, MessageFormat, decode_message
 from plugins.option_kinds import LOGIN
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
@@ -97,6 +97,9 @@ class RabbitSource(Source[RabbitSourceOptions]):
             channel.on_consumer_cancel_callbacks.add(lambda _: self._arrived.put_nowait(None))
             channel.closing.add_done_callback(lambda _: self._arrived.put_nowait(None))
             await self._set_prefetch(INITIAL_PREFETCH)
+            if position is None and self.options.idle_timeout == "never":
+                position = CONNECTED
+                yield Batch(self.options.stream, [], None, position)
             while messages := await self._take_messages(context, count):
                 count += len(messages)
                 self._unacked += len(messages)

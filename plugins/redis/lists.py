@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.messages import MessageFormat, decode_message, to_idle_seconds
+from plugins.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
 from plugins.redis.connection import CancellationWatch, Client, RedisBaseSource, RedisOptions, decode_value
 
 MOVE_BATCH_SIZE = 1000
@@ -73,6 +73,9 @@ class RedisList(RedisBaseSource[RedisListOptions]):
         cancellation = CancellationWatch()
         async with self._connection as redis:
             await self._register_reader(redis, context.request.task)
+            if position is None and options.idle_timeout == "never":
+                position = CONNECTED
+                yield Batch(options.stream, [], None, position)
             count = self._stored = start_count
             last_item_at = clock()
             max_records = context.batch_records

@@ -19,6 +19,14 @@ _BEGUN = "begun"
 _ZERO_TOTALS = Totals()
 
 
+def _has_advanced(before: Any, after: Any) -> bool:
+    """A change stream makes a checkpoint whenever it opens its log, so that one is no progress."""
+    match before, after:
+        case {"log": _, "step": int(last)}, {"log": _, "step": int(step)} if step in (1, last + 1):
+            return False
+    return bool(before != after)
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class LiveShard:
     """One shard of a run: its plan, its progress, and the node that runs it."""
@@ -84,7 +92,7 @@ class LiveShard:
         """Count a failed attempt. If it has advanced the position, the count starts again, because the next one may
         get further too.
         """
-        if self.position != self._failed_position or not self.stalled_attempts + self.throttled_attempts:
+        if _has_advanced(self._failed_position, self.position) or not self.stalled_attempts + self.throttled_attempts:
             self.stalled_attempts = 0
             self.throttled_attempts = 0
             self.stuck_since = now

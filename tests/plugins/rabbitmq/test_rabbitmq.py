@@ -81,7 +81,10 @@ async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None
     source = RabbitSource()
     await source.initialize(make_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never")))
     batches = source.collect(CONTEXT)
-    await anext(batches)
+    connected = await anext(batches)
+    assert (connected.records, connected.end is None) == ([], False)
+    await source.acknowledge(connected.end)
+    assert (await anext(batches)).records == [{"id": 1}]
     waiting = asyncio.ensure_future(anext(batches))
     await asyncio.sleep(0.2)
     async with queue.open_channel() as channel:

@@ -1,11 +1,17 @@
-"""`collect copy --follow` while a server is out of reach, judged by psql."""
+"""Change streams and queues while a server is out of reach."""
 
 import asyncio
+import json
+import uuid
+from pathlib import Path
 
 import pytest
+from redis import Redis
 
+from tests.node.cli.copy.conftest import read_result
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.execution.pipeline.real_jobs import RealTask
 from tests.relay import Relay
 
 FAST_RETRIES = ("--set", "retry.max_delay=10ms")
@@ -36,3 +42,26 @@ async def test_a_follower_outlasts_an_outage_of_each_end_and_names_it(postgresql
 
     async with Relay(shop) as source, Relay(mirror) as sink:
         await asyncio.to_thread(follow_through_outages)
+
+
+def test_a_change_stream_uses_up_its_attempts_on_a_webhook_that_is_down(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, "CREATE TABLE tags (name text PRIMARY KEY); INSERT INTO tags VALUES (1)")
+    source = {"plugin": "postgresql-changes", "url": shop, "temporary_slot": True}
+    sink = {"plugin": "webhook", "url": "http://127.0.0.1:1/"}
+    Path("task.json").write_text(json.dumps({"source": source, "sink": sink, "mode": "incremental"}))
+    assert "webhook" in str(read_result("task.json", *FAST_RETRIES, code=1).error)
+
+
+@pytest.mark.core
+async def test_an_idle_queue_has_a_checkpoint_when_its_outage_begins(redis: str, tmp_path: Path) -> None:
+    key = uuid.uuid4().hex
+    async with Relay(redis) as relay:
+        source = {"plugin": "redis-list", "url": relay.url, "key": key, "idle_timeout": "never"}
+        task = RealTask(tmp_path, source=source, sink=[{"plugin": "jsonl", "path": "out"}], mode="incremental")
+        attempt = asyncio.create_task(task.run_shard())
+        with Redis.from_url(redis) as client:
+            await asyncio.to_thread(wait_for, lambda: "blmove" in str(client.client_list()))
+        relay.cut()
+        report = await attempt
+    assert (report.code, report.retryable) == ("unreachable", True)
+    assert report.position is not None

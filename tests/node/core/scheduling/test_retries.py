@@ -59,3 +59,12 @@ def test_an_outage_keeps_the_delay_short_and_uses_up_no_attempts(desk: CoreHarne
     desk.submit(make_spec(**CONTINUOUS))
     assert count_attempts(desk, OUTAGE, seconds=33) == ENDLESS
     assert count_attempts(desk, OUTAGE | {"code": "error"}) == 9
+
+
+@pytest.mark.parametrize(("steps", "is_retried"), [((5, 6, 7), False), ((5, 1, 1), False), ((5, 6, 8), True)])
+def test_opening_a_log_is_no_progress(desk: CoreHarness, steps: tuple[int, ...], *, is_retried: bool) -> None:
+    desk.submit(make_spec(**CONTINUOUS, retry={"attempts": 3}))
+    for at, step in enumerate(steps):
+        desk.end_job(desk.only_job("solo"), "failed", **OUTAGE | {"position": {"log": 1, "step": step, "at": at}})
+        desk.advance(10, pace=10)
+    assert bool(desk.jobs) == is_retried
