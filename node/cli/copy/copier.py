@@ -25,7 +25,7 @@ from collect_node.plugin import CollectError, Verifiable
 from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
@@ -48,7 +48,7 @@ from node.cli.copy.losses import (
     list_upserted_tables,
 )
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.private_node import PrivateNode, wait_for_change
+from node.cli.copy.private_node import ATTEMPTS, PrivateNode, wait_for_change
 from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
@@ -69,7 +69,7 @@ from node.execution.pipeline.sink_check import hash_transforms
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
-from node.spec.effective import deletes_rows
+from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
@@ -111,9 +111,13 @@ def _can_continue(reader: TaskReader) -> bool:
     return _have_steps_failed(reader) or bool(run and run.error and is_temporary)
 
 
-def _has_other_settings(stored: TaskSpec, job: CopyJob) -> bool:
+def _has_other_settings(effective: EffectiveSpec, job: CopyJob) -> bool:
     """Compare the settings that may differ between two calls with the same state. Piped input has a new path."""
+    stored = effective.spec
     given = job.task.spec
+    if (stored.retry, given.retry) == (Retry(attempts=ATTEMPTS), Retry()) and not effective.is_continuous:
+        # Version 3.0.0 stored this default. After an edit, an interrupted copy of several tables would start over.
+        given = msgspec.structs.replace(given, retry=stored.retry)
     keys = ("source", "sink", "transform", "expect", *OPERATIONAL_KEYS)
     return job.is_piped or any(getattr(stored, key) != getattr(given, key) for key in keys)
 
@@ -303,7 +307,7 @@ class Copier:
         if reader is None:
             self._refuse_unknown_columns()
             self._warn_of_outdated_cursor()
-        if reader is not None and _has_other_settings(reader.effective.spec, job):
+        if reader is not None and _has_other_settings(reader.effective, job):
             await self._replace_settings()
             reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]

@@ -322,6 +322,9 @@ class TaskControls:
     async def change_task(self, change: Change) -> Reply[Task]:
         """Change priority, limits or retry. Fields that the body omits keep their values."""
         body, table = await read_typed_body(change.request, PatchBody)
+        if body.retry and body.retry.attempts is None and "attempts" in table["retry"]:  # version 3.0.0 cannot read it
+            remedy = "to remove the limit, run `collect task apply` with a file that does not set it"
+            raise build_refusal(422, "invalid", f"retry.attempts must be a number; {remedy}")
         return await self._apply_change(change, "patch", ControlOptions(**extract_given_fields(body, table)))
 
     @delete("/v1/tasks/{id}", **_DESTROY)

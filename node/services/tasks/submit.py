@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.losses import Loss
-from collect_node.schema.spec import TaskFile, TaskSpec
+from collect_node.schema.spec import DEFAULT_ATTEMPTS, TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
 from node.api.request import Confirmed, GivenKey, decode_task, read_body
@@ -549,6 +549,7 @@ def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
 def strip_range(spec: TaskSpec) -> dict[str, Any]:
     """Return the spec for comparison: the same name with another range is the same task."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
+    fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # version 3.0.0 did not store this value
     if spec.range is not None:
         fields["range"] = spec.range.field
     for table in (fields["source"], *fields["sink"]):

@@ -164,6 +164,7 @@ def test_set_changes_a_task_while_it_exists(mesh: RunningNode, capsys: Capture) 
     assert "limits.rate: 2000.0 -> (default)" in run_cli(capsys, "task", "set", "set", "rate=none")[0]
     assert show_task(capsys, "set")["spec"]["limits"] == {"shards": 2}
     assert "/priority" in run_cli(capsys, "task", "set", "set", "priority=10", code=2)[1]
+    assert "must be a number" in run_cli(capsys, "task", "set", "set", "attempts=none", code=2)[1]
     for wrong in ((), ("prio=3",), ("priority",)):
         run_cli(capsys, "task", "set", "set", *wrong, code=2)
 

@@ -199,3 +199,11 @@ async def test_a_task_that_hides_a_field_gets_a_secret_key(
         advance_all(both.desks, 3.0)
         (key,) = {job.checkpoint_key for desk in both.desks for job in desk.started if job.spec == hiding}
         assert key not in ("", "k")
+
+
+async def test_the_default_attempts_make_no_other_task(tmp_path: Path) -> None:
+    async with open_replica_pair(tmp_path, connected=True) as both:
+        await both.submit(0, make_spec(), "weather")
+        assert not (await both.submit(0, make_spec(retry={"attempts": 9}), "weather", "again")).created
+        with pytest.raises(Refused):
+            await both.submit(0, make_spec(retry={"attempts": 8}), "weather", "other")
