@@ -84,7 +84,7 @@ def may_hide_values(specs: bytes) -> bool:
 
 
 def hides_values(spec: TaskSpec) -> bool:
-    return any(map(_is_hiding_step, list_all_transforms(spec)))
+    return bool(spec.transform or spec.streams) and any(map(_is_hiding_step, list_all_transforms(spec)))
 
 
 def hides_cursor(spec: TaskSpec, stream: str) -> bool:

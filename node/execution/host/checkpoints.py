@@ -72,6 +72,8 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         return Checkpoint(self.encrypt(plain.position), plain.committed_records, self.encrypt(plain.max_cursor))
 
     def decrypt_checkpoint(self, stored: Checkpoint) -> Checkpoint:
+        if stored.position is None and stored.max_cursor is None:
+            return stored
         return Checkpoint(self.decrypt(stored.position), stored.committed_records, self.decrypt(stored.max_cursor))
 
     def _build_aead(self) -> "AESSIV":
