@@ -25,7 +25,7 @@ from collect_node.plugin import CollectError, Verifiable
 from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
-from collect_node.schema.spec import Retry
+from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
@@ -111,15 +111,14 @@ def _can_continue(reader: TaskReader) -> bool:
     return _have_steps_failed(reader) or bool(run and run.error and is_temporary)
 
 
-def _has_other_settings(effective: EffectiveSpec, job: CopyJob) -> bool:
-    """Compare the settings that may differ between two calls with the same state. Piped input has a new path."""
+def _has_other_settings(effective: EffectiveSpec, given: TaskSpec) -> bool:
+    """Compare the settings that may differ between two calls with the same state."""
     stored = effective.spec
-    given = job.task.spec
     if (stored.retry, given.retry) == (Retry(attempts=ATTEMPTS), Retry()) and not effective.is_continuous:
         # Version 3.0.0 stored this default. After an edit, an interrupted copy of several tables would start over.
         given = msgspec.structs.replace(given, retry=stored.retry)
     keys = ("source", "sink", "transform", "expect", *OPERATIONAL_KEYS)
-    return job.is_piped or any(getattr(stored, key) != getattr(given, key) for key in keys)
+    return any(getattr(stored, key) != getattr(given, key) for key in keys)
 
 
 class Copier:
@@ -307,7 +306,7 @@ class Copier:
         if reader is None:
             self._refuse_unknown_columns()
             self._warn_of_outdated_cursor()
-        if reader is not None and _has_other_settings(reader.effective, job):
+        elif job.is_piped or _has_other_settings(reader.effective, job.task.spec):  # piped input has a new path
             await self._replace_settings()
             reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]

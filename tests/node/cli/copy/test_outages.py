@@ -6,11 +6,18 @@ import uuid
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from redis import Redis
 
+from node.cli.copy.copier import _has_other_settings
+from node.spec.edits import apply_spec_changes
+from node.spec.effective import decode_spec
+from state.merge import DEFAULT_DESIRED
 from tests.node.cli.copy.conftest import read_result
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.core.harness import make_spec
 from tests.node.execution.pipeline.real_jobs import RealTask
 from tests.relay import Relay
 
@@ -44,12 +51,20 @@ async def test_a_follower_outlasts_an_outage_of_each_end_and_names_it(postgresql
         await asyncio.to_thread(follow_through_outages)
 
 
-def test_a_change_stream_uses_up_its_attempts_on_a_webhook_that_is_down(postgresql_logical: str) -> None:
+async def test_attempts_at_a_webhook_that_is_down_add_up(postgresql_logical: str, tmp_path: Path) -> None:
     shop = create_database(postgresql_logical, "CREATE TABLE tags (name text PRIMARY KEY); INSERT INTO tags VALUES (1)")
     source = {"plugin": "postgresql-changes", "url": shop, "temporary_slot": True}
-    sink = {"plugin": "webhook", "url": "http://127.0.0.1:1/"}
-    Path("task.json").write_text(json.dumps({"source": source, "sink": sink, "mode": "incremental"}))
-    assert "webhook" in str(read_result("task.json", *FAST_RETRIES, code=1).error)
+
+    async def refuse_records(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=500)
+
+    async with RawTestServer(refuse_records) as server:
+        sink = {"plugin": "http", "url": str(server.make_url("/"))}
+        file = tmp_path / "task.json"
+        file.write_text(json.dumps({"source": source, "sink": sink, "mode": "incremental"}))
+        result = await asyncio.to_thread(read_result, str(file), *FAST_RETRIES, code=1)
+    assert result.error is not None
+    assert result.error.code == "http-500"
 
 
 @pytest.mark.core
@@ -65,3 +80,10 @@ async def test_an_idle_queue_has_a_checkpoint_when_its_outage_begins(redis: str,
         report = await attempt
     assert (report.code, report.retryable) == ("unreachable", True)
     assert report.position is not None
+
+
+@pytest.mark.parametrize(("attempts", "idle_timeout", "is_edit"), [(5, 1, False), (4, 1, True), (5, "never", True)])
+def test_only_a_follower_drops_the_attempts_of_version_3(attempts: int, idle_timeout: object, *, is_edit: bool) -> None:
+    source = {"plugin": "solo", "idle_timeout": idle_timeout}
+    stored = apply_spec_changes(make_spec(source=source, retry={"attempts": attempts}), DEFAULT_DESIRED)
+    assert _has_other_settings(stored, decode_spec(make_spec(source=source))) == is_edit
