@@ -23,6 +23,7 @@ _DEFINER_PROBLEMS = {
     "definer": "it is SECURITY DEFINER, and would run with the rights of {user} in the sink, not those of {owner}",
     "rewrite": "with the rights of {user} in the sink, it would reach rows that its owner {owner} may not",
     "load": "the load would run this code of {owner} with the rights of {user}, who is an administrator of the sink",
+    "privileged": "it uses {names} with the rights of {user}, who is an administrator of the sink, unlike {owner}",
 }
 _DEFAULT_KINDS = {"r": "tables", "S": "sequences", "f": "routines", "T": "types", "n": "schemas"}
 
@@ -81,10 +82,10 @@ async def find_changed_owners(source: Database, sink: Database, entries: Sequenc
     [[user, *powers]] = await fetch_qualified_rows(sink, _SINK_USER)
     by_id = {entry.id: entry for entry in entries}
     findings = {}
-    for catalog, oid, reason, owner in await fetch_qualified_rows(source, _CHANGED_OWNERS, user, *powers):
+    for catalog, oid, reason, owner, names in await fetch_qualified_rows(source, _CHANGED_OWNERS, user, *powers):
         if entry := by_id.get((catalog, oid)):
             subject = source.qualify_table(entry.schema, entry.name)
-            message = _DEFINER_PROBLEMS[reason].format(user=user, owner=owner)
+            message = _DEFINER_PROBLEMS[reason].format(user=user, owner=owner, names=names)
             remedy = f"read its definition before you accept it, or migrate as {owner} with the same rights"
             findings[subject] = Finding("loss", "definer", subject, message, remedy)
     return [findings[subject] for subject in sorted(findings)]
@@ -141,41 +142,89 @@ A SECURITY DEFINER routine also counts as revoked if its schema or database is c
 """
 _SINK_USER = """
 SELECT rolname::text, rolsuper, rolcreaterole, rolsuper OR rolbypassrls FROM pg_roles WHERE rolname = current_user"""
+_HARMLESS_VOLATILE = (
+    "^(random|setseed|gen_random_|gen_salt|pgp_|uuid|clock_timestamp|timeofday|array_sample|array_shuffle|pg_sleep"
+    "|pg_partition_|pg_(relation|total_relation|table|indexes)_size)"
+)
+"""Any other volatile function may run SQL, use files or change the server, also one that a later version adds."""
+_PRIVILEGED_STABLE = (
+    "^((table|schema|database)_to_xml|current_setting|pg_show_all_settings|pg_stat_get_(activity|backend|progress|wal_)"
+    "|crosstab|connectby|xpath_table)"
+)
+"""The stable functions of PostgreSQL and its supplied extensions that run SQL, or show more to an administrator."""
+_EVALUATED = """
+parts(relation, catalog, id, tree) AS (
+  SELECT t.oid, t.tableoid, t.oid, partexprs::text
+  FROM pg_class AS t LEFT JOIN pg_partitioned_table ON partrelid = t.oid WHERE relkind IN ('r', 'p', 'm')
+  UNION ALL SELECT conrelid, tableoid, oid, conbin::text FROM pg_constraint WHERE contype = 'c'
+  UNION ALL SELECT indrelid, 'pg_class'::regclass::oid, indexrelid, concat(indexprs, indpred) FROM pg_index
+  UNION ALL SELECT stxrelid, tableoid, oid, to_jsonb(s) ->> 'stxexprs' FROM pg_statistic_ext AS s
+  UNION ALL SELECT adrelid, d.tableoid, d.oid, adbin::text
+  FROM pg_attrdef AS d JOIN pg_attribute AS a ON (attrelid, attnum) = (adrelid, adnum)
+  WHERE to_jsonb(a) ->> 'attgenerated' <> ''),
+trees AS (
+  SELECT catalog, id, tree FROM parts
+  UNION ALL SELECT tableoid, oid, typdefaultbin::text FROM pg_type WHERE typtype = 'd'
+  UNION ALL SELECT tableoid, oid, ':funcid ' || oprcode::oid FROM pg_operator
+  UNION ALL SELECT 'pg_class'::regclass::oid, ev_class, ev_action::text FROM pg_rewrite WHERE ev_type = '1'),
+used(root_catalog, root, owner, catalog, id) AS (
+  SELECT t.tableoid, t.oid, relowner, catalog, id FROM parts JOIN pg_class AS t ON t.oid = relation AND t.oid >= 16384
+  UNION SELECT t.tableoid, t.oid, typowner, c.tableoid, c.oid
+        FROM pg_constraint AS c JOIN pg_type AS t ON t.oid = contypid
+  UNION SELECT root_catalog, root, owner, refclassid, refobjid FROM used
+        LEFT JOIN pg_rewrite AS r ON catalog = 'pg_class'::regclass AND ev_class = id AND ev_type = '1', LATERAL (
+          SELECT refclassid, refobjid FROM pg_depend
+          WHERE (classid, objid) = (coalesce(r.tableoid, catalog), coalesce(r.oid, id))
+          UNION SELECT tableoid, unnest(ARRAY[oprcom, oprnegate]) FROM pg_operator
+          WHERE (tableoid, oid) = (catalog, id)) AS needed)"""
+"""`used`: what the load evaluates for each table, materialized view or domain, which is its `root`.
+
+`trees`: the parsed expressions. Only they name built-in functions and catalogues, which pg_depend leaves out.
+Column defaults, triggers, rules and other views call functions only later, with the rights of the statement's user.
+"""
 _CHANGED_OWNERS = f"""
-WITH owners AS (
+WITH RECURSIVE {_EVALUATED},
+owners AS (
   SELECT oid AS owner, rolname::text, rolname::text <> name AS is_other, rolsuper OR rolbypassrls AS has_bypassed,
          NOT rolsuper AND (is_super OR creates_roles > rolcreaterole) AS is_promoted, bypasses
   FROM pg_roles, (SELECT {PLACEHOLDER}::text, {PLACEHOLDER}::bool, {PLACEHOLDER}::bool, {PLACEHOLDER}::bool)
        AS sink(name, is_super, creates_roles, bypasses))
-SELECT p.tableoid, p.oid, CASE WHEN prosecdef THEN 'definer' ELSE 'load' END, rolname
+SELECT p.tableoid, p.oid, CASE WHEN prosecdef THEN 'definer' ELSE 'load' END, rolname, ''
 FROM pg_proc AS p JOIN owners ON owner = proowner
-WHERE prosecdef AND (is_other OR is_promoted OR bypasses > has_bypassed) OR is_promoted AND p.oid IN (
-  WITH RECURSIVE used(catalog, id) AS (
-    SELECT tableoid, oid FROM pg_constraint WHERE contype = 'c'
-    UNION SELECT tableoid, oid FROM pg_class WHERE relkind IN ('r', 'p', 'i', 'm') AND oid >= 16384
-    UNION SELECT tableoid, oid FROM pg_statistic_ext
-    UNION SELECT d.tableoid, d.oid FROM pg_attrdef AS d JOIN pg_attribute AS a ON (attrelid, attnum) = (adrelid, adnum)
-          WHERE to_jsonb(a) ->> 'attgenerated' <> ''
-    UNION SELECT refclassid, refobjid FROM used
-          LEFT JOIN pg_rewrite AS r ON catalog = 'pg_class'::regclass AND ev_class = id AND ev_type = '1'
-          JOIN pg_depend ON (classid, objid) = (coalesce(r.tableoid, catalog), coalesce(r.oid, id)))
-  SELECT id FROM used WHERE catalog = 'pg_proc'::regclass)
+WHERE prosecdef AND (is_other OR is_promoted OR bypasses > has_bypassed)
+   OR is_promoted AND p.oid IN (SELECT id FROM used WHERE catalog = 'pg_proc'::regclass)
 UNION
-SELECT v.tableoid, v.oid, 'rewrite', rolname
-FROM pg_rewrite AS r JOIN pg_class AS v ON v.oid = ev_class JOIN owners ON owner = v.relowner
-JOIN pg_depend ON (classid, objid, refclassid) = (r.tableoid, r.oid, v.tableoid) AND refobjid <> v.oid
+SELECT root_catalog, root, 'privileged', rolname, string_agg(DISTINCT coalesce(proname, relname)::text, ', ')
+FROM used JOIN owners USING (owner) JOIN trees USING (catalog, id)
+CROSS JOIN regexp_matches(tree, ':(?:(?:funcid|opfuncid|aggfnoid|winfnoid) ([0-9]+)|relid ([0-9]+))', 'g') AS ids
+LEFT JOIN pg_proc AS p ON p.oid = ids[1]::oid
+LEFT JOIN pg_class AS t ON t.oid = ids[2]::oid AND t.oid < 16384 AND (id >= 16384 OR relname <> 'pg_authid')
+WHERE is_promoted AND (
+  NOT has_table_privilege(owner, t.oid, 'SELECT') OR NOT has_function_privilege(owner, p.oid, 'EXECUTE')
+  OR NOT prosecdef AND proowner NOT IN (SELECT owner FROM owners WHERE is_promoted)
+     AND (proname ~ '{_PRIVILEGED_STABLE}' OR provolatile = 'v' AND proname !~ '{_HARMLESS_VOLATILE}'))
+GROUP BY 1, 2, 4
+UNION
+SELECT v.tableoid, v.oid, 'rewrite', rolname, ''
+FROM pg_rewrite AS r JOIN pg_class AS v ON v.oid = ev_class AND v.oid >= 16384 JOIN owners ON owner = v.relowner
+JOIN LATERAL (
+  SELECT refobjid, refobjsubid FROM pg_depend WHERE (classid, objid, refclassid) = (r.tableoid, r.oid, v.tableoid)
+  UNION SELECT ids[1]::oid, NULL FROM regexp_matches(concat(ev_qual, ev_action), ':relid ([0-9]+)', 'g') AS ids
+        WHERE ids[1]::oid < 16384) AS reached ON refobjid <> v.oid
 JOIN pg_class AS t ON t.oid = refobjid AND t.relkind IN ('r', 'p', 'v', 'm', 'f')
-WHERE NOT EXISTS (SELECT FROM pg_options_to_table(v.reloptions)
-                  WHERE ev_type = '1' AND CASE option_name WHEN 'security_invoker' THEN option_value::bool END)
+WHERE (v.oid IN (SELECT id FROM used WHERE catalog = 'pg_class'::regclass) OR NOT EXISTS (
+         SELECT FROM pg_options_to_table(v.reloptions)
+         WHERE ev_type = '1' AND CASE option_name WHEN 'security_invoker' THEN option_value::bool END))
   AND (CASE WHEN ev_type <> '1' THEN NOT pg_has_role(owner, t.relowner, 'USAGE')
+            WHEN refobjsubid IS NULL THEN NOT has_table_privilege(owner, t.oid, 'SELECT')
             WHEN refobjsubid = 0 THEN NOT has_any_column_privilege(owner, t.oid, 'SELECT')
             ELSE NOT has_column_privilege(owner, t.oid, refobjsubid::int2, 'SELECT') END
        OR t.relrowsecurity AND NOT has_bypassed AND CASE WHEN t.relforcerowsecurity THEN bypasses OR is_other
                                                          ELSE NOT pg_has_role(owner, t.relowner, 'USAGE') END)"""
-"""Each object with its key in `_DEFINER_PROBLEMS` and its owner. The parameters are the row of `_SINK_USER`.
+"""Each object with its key in `_DEFINER_PROBLEMS`, its owner and what it uses. Takes the row of `_SINK_USER`.
 
-`used`: what the load evaluates. A view counts only if privileges or row-level security limit what its owner reads, and
-a rule only if it uses a table of another owner.
+A view counts only if privileges or row-level security limit what its owner reads, and a rule only if it uses a table of
+another owner. The public views of pg_authid, such as pg_roles, hide passwords from an administrator too.
 """
 _DEFAULT_PRIVILEGES = f"""
 SELECT coalesce(rolname::text, 'PUBLIC'), defaclobjtype::text, privilege_type, array_agg(place)

@@ -92,6 +92,53 @@ async def test_only_objects_that_would_get_other_rights_are_losses(postgresql: s
     assert move.list_names("loss") == ["definer:checked(integer)", "definer:filled()", *losses]
 
 
+@pytest.mark.core
+async def test_built_in_functions_and_catalogues_gain_no_rights(postgresql: str) -> None:
+    source = create_owned_database(postgresql)
+    query = "query_to_xml('SELECT rolpassword FROM pg_authid', true, true, '')::text"
+    stored = {
+        "query": f"SELECT {query}",
+        "nested": "TABLE plain",
+        "whole": "SELECT table_to_xml('pg_authid', true, true, '')::text",
+        "words": "SELECT * FROM ts_stat('SELECT 1')",
+        "file": "SELECT pg_read_file('pg_hba.conf')",
+        "setting": "SELECT current_setting('primary_conninfo')",
+        "samples": "SELECT histogram_bounds::text FROM pg_stats",
+        "sessions": "SELECT query FROM pg_stat_activity",
+        "operated": "SELECT 'a'::tsquery ### 'SELECT 1'",
+        "pivot": "SELECT * FROM crosstab('SELECT 1') AS t(a text, b text)",
+        "indirect": "TABLE invoked",
+    }
+    await run_script(
+        source.url,
+        f"""CREATE EXTENSION tablefunc; CREATE EXTENSION citext;
+        CREATE OPERATOR ### (leftarg = tsquery, rightarg = text, function = ts_rewrite);
+        CREATE FUNCTION negated(int, int) RETURNS bool RETURN true;
+        CREATE OPERATOR !== (leftarg = int, rightarg = int, function = negated);
+        CREATE OPERATOR === (leftarg = int, rightarg = int, function = int4eq, negator = !==);
+        CREATE TABLE notes (id serial CHECK (NOT id === 0), body citext UNIQUE DEFAULT {query},
+                            at date CHECK (at < now()), twice int GENERATED ALWAYS AS (abs(id) * 2) STORED);
+        CREATE INDEX ON notes (lower(body));
+        CREATE VIEW plain AS SELECT {query}; CREATE VIEW listed AS SELECT relname FROM pg_class;
+        CREATE MATERIALIZED VIEW ordinary AS
+          SELECT count(*), rank() OVER (), to_char(now(), 'YYYY'), random(), gen_random_uuid(), jsonb_agg(body)
+          FROM notes, listed, pg_roles, information_schema.columns, generate_series(1, 2);
+        CREATE VIEW peek AS SELECT rolpassword FROM pg_authid;
+        CREATE VIEW invoked WITH (security_invoker) AS SELECT passwd FROM pg_shadow;
+        CREATE TABLE checked (n int CHECK ({query} > '')); CREATE DOMAIN limited int CHECK (lo_import('x') > 0);
+        CREATE TABLE sampled (n int); CREATE STATISTICS s ON (n || {query}) FROM sampled;
+        CREATE TABLE ruled (n int); CREATE RULE r AS ON INSERT TO ruled DO UPDATE pg_authid SET rolsuper = true;"""
+        + ";".join(f"CREATE MATERIALIZED VIEW {name} AS {sql} WITH NO DATA" for name, sql in stored.items()),
+    )
+    move = Move(source.url, ScratchDatabase(postgresql).url)
+    await move.make_plan()
+    names = [*stored, "negated(integer, integer)", "peek", "invoked", "checked", "limited", "sampled", "ruled"]
+    assert move.list_names("loss") == sorted(f"definer:{name}" for name in names)
+    move.sink = create_owned_database(postgresql).url
+    await move.make_plan()
+    assert move.list_names("loss") == ["definer:invoked", "definer:peek", "definer:ruled"]
+
+
 async def test_default_privileges_are_a_loss_unless_the_role_had_them(postgresql: str, mariadb: str) -> None:
     source, sink, move = await prepare(
         postgresql, "CREATE TABLE pay (id int); CREATE FUNCTION f() RETURNS int RETURN 1"
