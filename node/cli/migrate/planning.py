@@ -1,7 +1,7 @@
 """Makes the plan of a new migration, and asks before it replaces rows of the sink."""
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,10 +17,12 @@ from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
 from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.writing.sink import is_table_name
+from plugins.sql.writing.writer import is_column_name
 from plugins.structure.inventory import choose_schema, quote_table
-from plugins.structure.plan import Finding, TablePair
+from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
 from plugins.structure.planning import plan_structure
-from plugins.table_names import ALL_SCHEMAS
+from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MIN_UPSERTED_ROWS = 20_000
 """A smaller table is loaded faster together with others, although its rows are then written twice."""
@@ -81,6 +83,7 @@ async def _note_log_gap(source: Database, table: TablePair) -> TablePair:
 
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
     findings = await find_foreign_triggers(endpoints.sink, record.plan)
+    findings += _find_invalid_names(endpoints.sink, record.plan.tables)
     if not record.plan.tables:
         message = "the source has no table that would be loaded"
         findings.append(Finding("obstacle", "no-tables", "", message, "check its name, and the user's privileges"))
@@ -94,6 +97,17 @@ async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list
             message = f"its schema is called {other} in the sink"
             findings.append(Finding("obstacle", "schema", table.source, message, f"rename that to {schema}"))
     return findings
+
+
+def _find_invalid_names(sink: Database, tables: Sequence[TablePair]) -> Iterator[Finding]:
+    """Report the tables and columns whose names the load would refuse."""
+    for table in tables:
+        names = [] if is_table_name(table.sink, sink.settings.url.dialect) else [f"the table {table.sink!r}"]
+        names += [f"the column {name!r}" for name in table.columns if not is_column_name(name)]
+        if names:
+            rule = f"a name must consist of printable characters, and must not begin with {INTERNAL_PREFIX}"
+            message = f"{' and '.join(names)} cannot be loaded: {rule}"
+            yield Finding("obstacle", "name", table.source, message, f"rename it for the migration, or {LEAVE_OUT}")
 
 
 async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:

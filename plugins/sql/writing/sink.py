@@ -153,7 +153,7 @@ class SqlSinkOptions(SqlTableOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not _is_table_name(self.table, self.dialect):
+        if not is_table_name(self.table, self.dialect):
             allowed = f"a name without the prefix {' or '.join(_list_reserved_prefixes(self.dialect))}"
             raise InvalidOption("table", f"{self.table!r} is not a valid table name", allowed=allowed)
         if not (self.schema or "").isprintable():
@@ -313,7 +313,7 @@ class SqlSink(
         if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
             raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
         name = self.options.table.replace(STREAM_PLACEHOLDER, batch.stream)
-        if not _is_table_name(name, self.options.dialect):
+        if not is_table_name(name, self.options.dialect):
             raise Permanent(
                 f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
                 "prefix before {stream} in `table`",
@@ -728,7 +728,7 @@ def _group_sinks(sinks: Sequence[Sink[Any]]) -> Iterator[list[SqlSink]]:
             yield single[start : start + MAX_GROUP_TABLES]
 
 
-def _is_table_name(name: str, dialect: Dialect) -> bool:
+def is_table_name(name: str, dialect: Dialect) -> bool:
     return bool(name) and name.isprintable() and not name.lower().startswith(_list_reserved_prefixes(dialect))
 
 

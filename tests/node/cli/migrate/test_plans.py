@@ -185,3 +185,17 @@ def test_a_change_of_the_schema_stops_it_and_giving_up_leaves_nothing(postgresql
     assert dump_database(sink) == before
     assert run_psql(source, "TABLE pg_publication") == []
     require_no_traces(source)
+
+
+def test_the_plan_refuses_names_that_the_load_would_refuse(postgresql: str) -> None:
+    source = create_sink(
+        postgresql,
+        """CREATE TABLE "odd\nname" (n int); CREATE SCHEMA "odd\tschema"; CREATE TABLE "odd\tschema".t (n int);
+        CREATE TABLE odd_column ("a\nb" int); CREATE TABLE odd_prefix (_Collect_n int);
+        CREATE TABLE "für alle" AS SELECT 1 AS n""",
+    )
+    sink = create_sink(postgresql)
+    problems = list_problems(read_report(source, sink, "--dry-run", code=1))
+    assert sorted(problems) == ["name:odd\tschema.t", "name:odd\nname", "name:odd_column", "name:odd_prefix"]
+    run_migration(source, sink, "--yes", "--exclude", "odd*")
+    assert len(run_psql(sink, 'TABLE "für alle"')) == 1
