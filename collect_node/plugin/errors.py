@@ -75,6 +75,8 @@ class TableError(Permanent):
         self.table = table
 
 
+READ_ONLY = "server-read-only"
+"""The code of a `Retryable` from a server that accepts no writes, as during a failover."""
 CONNECTION_CODES = frozenset({"credentials", "network", "secret", "ssh", "tls"})
 SHARED_CODES = CONNECTION_CODES | {
     "disk-full", "ledger", "lock-lost", "malformed", "plugin", "quota", "server", "sink-format", "source-changed",

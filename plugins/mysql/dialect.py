@@ -183,9 +183,13 @@ _BAD_VALUE = (1118, 1264, 1265, 1292, 1300, 1365, 1366, 1367, 1406, 1416, 1690, 
 """Errors for a value that is malformed, too long or out of range."""
 _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
 """Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
+_READ_ONLY_ERRORS = (1792, 1836, 1874)
+_PREVENTED_BY_OPTION = 1290
 _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
     1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
+    **dict.fromkeys((1041, 1135, 1203, 1226), (Retryable, "busy", "")),  # no memory or thread, or a limit of the user
+    **dict.fromkeys((1047, 1129), (Retryable, "unreachable", "")),  # Galera is not ready, or this host is blocked
     1044: (Permanent, "permission", f"{_PRIVILEGE_REMEDY}; a source needs `GRANT SELECT ON database.* TO user`"),
     1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1046: (Permanent, "options", "name the database in the URL, as in mysql://user@host/database"),
@@ -201,7 +205,6 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_PURGED_REMEDY),
     1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
-    1792: (Permanent, "query", "a source may only read"),
     1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3159: (Permanent, "credentials", 'the server wants encrypted connections: set tls = "on"'),
@@ -493,6 +496,7 @@ class Mysql(ServerDatabase):
         # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
         self._in_transaction = True
         await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+        self._began_read_only = read_only
         await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
     async def end_transaction(self, *, commit: bool) -> None:
@@ -538,6 +542,7 @@ class Mysql(ServerDatabase):
         await self.renew_snapshot()
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         self._in_transaction = self._has_snapshot = True
+        self._began_read_only = True
         await self.execute("START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT")
         await self.execute("SAVEPOINT collect_page")
 
@@ -1037,6 +1042,8 @@ class Mysql(ServerDatabase):
         if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
             reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
             return Permanent(f"{self.label}: {reason}", code="refused")
+        if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
+            return self._handle_read_only(str(error.args[-1]))
         is_from_server = any(number in numbers for numbers in SERVER_ERRORS)
         default = (Permanent, "query", "") if is_from_server else (Retryable, "unreachable", "")
         return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, default))

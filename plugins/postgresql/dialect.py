@@ -137,12 +137,14 @@ _STATE_REMEDY = (
     "another user has created the tables in which copies keep their state; ask for `GRANT USAGE ON SCHEMA "
     f"{STATE_SCHEMA} TO user` and `GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {STATE_SCHEMA} TO user`"
 )
+_READ_ONLY_TRANSACTION = "25006"
+_WRONG_STATE = "55000"
+"""At the login, it means that the database does not allow connections."""
 _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "08": (Retryable, "unreachable", ""),
     "22": (Permanent, "value", ""),
     "54000": (Permanent, "value", ""),  # too large for a row or an index
     **dict.fromkeys(("21000", "23", "44", "P0001"), (Permanent, "refused", "")),  # P0001: raised by a trigger
-    "25006": (Permanent, "query", "a source may only read"),
     "25P03": (Retryable, "unreachable", ""),
     "28": (Permanent, "credentials", CREDENTIALS_REMEDY),
     "3D000": (Permanent, "source-missing", "check the database in the URL"),
@@ -389,6 +391,7 @@ class Postgresql(ServerDatabase):
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard_call():
             await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
+            self._began_read_only = read_only
             self._in_transaction = True
 
     async def end_transaction(self, *, commit: bool) -> None:
@@ -945,7 +948,10 @@ class Postgresql(ServerDatabase):
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         if getattr(error, "server_source_function", None) == row_security.SERVER_FUNCTION:
             return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
-        state = state or "08"
+        if state == _READ_ONLY_TRANSACTION:
+            return self._handle_read_only(str(error).partition("\n")[0])
+        if not state or (state == _WRONG_STATE and not self._has_answered):
+            state = "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
         if code == "permission" and _STATE_NAME.search(str(error)):
             remedy = _STATE_REMEDY

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.changes import format_stop_alert
+from collect_node.plugin.errors import READ_ONLY
 from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
 from plugins.sql.database import PLACEHOLDER, Database
@@ -140,7 +141,7 @@ class ReplicationSlot:
                 f"SET LOCAL lock_timeout = 1000; ALTER PUBLICATION {db.quote_name(self.publication)} {action}"
             )
         except CollectError as error:
-            if error.code not in ("busy", "conflict", "source-missing", "permission", "query"):
+            if error.code not in ("busy", "conflict", "source-missing", "permission", "query", READ_ONLY):
                 raise
             return error
         return None

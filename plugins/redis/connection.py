@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
+from collect_node.plugin.errors import READ_ONLY
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import Route, explain_certificate_error, get_route, resolve_host
@@ -31,6 +32,8 @@ URL_OPTIONS = frozenset({
 SOCKET_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
 BASE64_PREFIX = b"base64:"
+_UNAVAILABLE = re.compile(r"\b(BUSY|MASTERDOWN|MISCONF|NOREPLICAS|READONLY|UNBLOCKED) ")
+"""Temporary states for which the driver has no class, or which another error quotes."""
 
 
 class RedisOptions(PluginOptions, kw_only=True):
@@ -178,7 +181,11 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
             return Retryable(
                 f"the connection to {server} failed: {reason}; check url and the network", code="unreachable"
             )
-        case errors.BusyLoadingError() | errors.ReadOnlyError() | errors.OutOfMemoryError():
+        case errors.ReadOnlyError():
+            return Retryable(f"{server}: {error} Connect to its primary", code=READ_ONLY)
+        case errors.OutOfMemoryError() | errors.ClusterDownError() | errors.TryAgainError():
+            return Retryable(f"{server}: {error}", code="busy")
+        case errors.ResponseError() if _UNAVAILABLE.search(str(error)):
             return Retryable(f"{server}: {error}", code="busy")
     return Permanent(f"{server}: {error}", code="refused")
 

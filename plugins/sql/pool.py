@@ -47,6 +47,7 @@ class ConnectionPool:
         self._idle: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._users = 0
+        self._expired_until = 0.0
         self._linger: asyncio.TimerHandle | None = None
 
     def add_user(self) -> None:
@@ -67,7 +68,7 @@ class ConnectionPool:
             while self._idle:
                 connection, timer = self._idle.popitem()
                 timer.cancel()
-                if connection.db.is_reusable and time.monotonic() < connection.expires:
+                if connection.db.is_reusable and max(time.monotonic(), self._expired_until) < connection.expires:
                     return connection
                 self._discard_connection(connection)
             return PooledConnection(await self._connect(), time.monotonic() + MAX_LIFETIME)
@@ -82,6 +83,10 @@ class ConnectionPool:
             self._idle[connection] = loop.call_later(IDLE_TIMEOUT, self._discard_connection, connection)
         else:
             self._discard_connection(connection)
+
+    def expire_connections(self) -> None:
+        """Lend none of the present connections again, including those that are in use."""
+        self._expired_until = time.monotonic() + MAX_LIFETIME
 
     async def close(self) -> None:
         """Close the idle connections."""

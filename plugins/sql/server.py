@@ -17,7 +17,8 @@ from typing import Self, cast
 from msgspec.structs import replace
 
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
-from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.errors import READ_ONLY
 from plugins.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection
@@ -53,6 +54,8 @@ class ServerDatabase(Database):
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
         self._in_transaction = self._has_answered = False
+        self._began_read_only = False
+        """The latest transaction was begun with READ ONLY."""
         self._pool: ConnectionPool | None = None
         self._borrowed: PooledConnection | None = None
 
@@ -168,6 +171,15 @@ class ServerDatabase(Database):
     @abc.abstractmethod
     def _translate_error(self, error: BaseException) -> CollectError:
         """Turn an error of the driver into one that names the remedy."""
+
+    def _handle_read_only(self, text: str) -> CollectError:
+        """Return the error for a refused write. A session may stay read-only, so the next attempt gets a new one."""
+        if self._in_transaction and self._began_read_only:
+            return self._build_error(text, Permanent, "query", "a source may only read")
+        if self._pool is not None:
+            self._pool.expire_connections()
+        remedy = "the database is read-only, so make it writable or connect to its primary"
+        return self._build_error(text, Retryable, READ_ONLY, remedy)
 
     def _build_error(self, text: str, kind: type[CollectError], code: str, remedy: str) -> CollectError:
         return kind(f"{self.label}: {text}" + (f"; {remedy}" if remedy else ""), code=code)

@@ -22,6 +22,7 @@ import msgspec
 
 from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
+from collect_node.plugin.errors import READ_ONLY
 from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
@@ -581,14 +582,16 @@ class Copier:
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
                 retried = reader.live_run.find_retried_shard() if reader.live_run else None
-                bars.update(task, retried.error if retried and retried.retry_ms else "")
+                fatal = self._find_fatal_error(task, [(error.code, error.reason) for error in errors])
+                bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
                 if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
                 if task.state in TERMINAL:
                     has_failed = task.run is None or task.run.error or task.state not in ("succeeded", "partial")
                     return task, next((error.code for error in errors if error.code), "failed") if has_failed else ""
-                if fatal := self._find_fatal_error(task, [(error.code, error.reason) for error in errors]):
+                if fatal:
                     self._keeps_state = self._job.adds_records or (self.result.resumed and fatal.reason != "disk-full")
+                    self._keeps_state |= fatal.reason == READ_ONLY and (self._compares_runs or self._hides_fields)
                     if fatal.reason == "disk-full" and self._is_replayable:
                         await self._node.write_commands(self._abandon_open_run())
                         self._is_abandoned = True
@@ -614,7 +617,9 @@ class Copier:
         # The inspection has connected to the source and to such sinks, so their addresses are right.
         sinks = [sink["plugin"] for sink in self._job.task.spec.sink]
         is_inspected = all(plugin in FILE_PLUGINS or find_table_option(plugin) for plugin in sinks)
-        fatal = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
+        fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
+        if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
+            fatal = (*fatal, READ_ONLY)
         return next((CopyFailed(reason, code) for code, reason in errors if code in fatal), None)
 
     def _save_dead_letters(self) -> list[DeadLetterItem]:

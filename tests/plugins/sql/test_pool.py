@@ -13,6 +13,7 @@ from collect_node.plugin import (
     CollectContext,
     Permanent,
     PluginContext,
+    Retryable,
     RunSummary,
     SinkContext,
 )
@@ -140,6 +141,17 @@ async def test_an_unfinished_transaction_does_not_reach_the_next_task(
         assert not await db.fetch_rows("SELECT * FROM t")
     await db.close()
     assert base.read_table("t") == []
+
+
+async def test_a_read_only_session_is_replaced(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
+    base.run("CREATE TABLE t (id int)")
+    db = await connect_database(build_context(base, shared, table="t"), target="t")
+    await db.execute(f"SET SESSION {'CHARACTERISTICS AS' if db.name == 'PostgreSQL' else ''} TRANSACTION READ ONLY")
+    with pytest.raises(Retryable, match="the database is read-only"):
+        await db.execute("INSERT INTO t VALUES (1)")
+    await db.execute("INSERT INTO t VALUES (2)")
+    await db.close()
+    assert base.read_table("t") == [{"id": 2}]
 
 
 async def test_a_query_of_the_user_leaves_no_session_behind(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
