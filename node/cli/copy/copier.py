@@ -93,6 +93,11 @@ RELOADED_WARNING = (
     "this command has no cursor for the rows in the sink, so it has read all rows and updated them by key; "
     "rows that the source does not have were kept{}; to remove them, empty the table and add --full-refresh"
 )
+PLAIN_CHECKPOINTS_WARNING = (
+    "the checkpoints that version 3.0.0 has left in the sink are not encrypted, and may show a key or cursor that this "
+    "copy masks or drops; to remove them, replace all rows with --full-refresh, or copy to a new destination and "
+    "delete this one. This warning is shown only once"
+)
 UNPRINTED_WARNING = (
     "the previous call could not print all of its rows, so the output repeats them; they are not counted"
 )
@@ -182,7 +187,8 @@ class Copier:
             self.result.warnings.append(UNPRINTED_WARNING)
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         self._shown_warnings = self._list_shown_warnings()
-        await self._node.add_checkpoint_key()
+        if await self._node.add_checkpoint_key() and self._keeps_hidden_checkpoints():
+            self.result.warnings.append(PLAIN_CHECKPOINTS_WARNING)
         await self._prepare_run()
         self._has_begun = True
         if self._job.adds_records:  # the history of the last call is out of date, even if this one is killed
@@ -266,6 +272,11 @@ class Copier:
 
     def _list_sinks(self) -> list[InspectedSink]:
         return [sink for stream in self._streams for sink in stream.sinks]
+
+    def _keeps_hidden_checkpoints(self) -> bool:
+        """Check whether the sinks keep checkpoints of earlier calls, which may hold masked or dropped values."""
+        keeps_result = self._job.adds_records and self._has_written_rows and not self._options.full_refresh
+        return keeps_result and self._hides_fields and self._job.spool is None
 
     def _list_shown_warnings(self) -> dict[str, list[str] | None]:
         """Map each stream that an earlier call has copied to the warnings about its settings. None: they are unknown.

@@ -222,14 +222,18 @@ class PrivateNode(LocalNode):
         roots = TaskRoots(self.core, self._registry, self.health).find_used_roots([task])
         await self._write_submit(self._submission, roots, self._store.read_creation_time(task.tenant))
 
-    async def add_checkpoint_key(self) -> None:
-        """Give a key to a task of version 3.0.0. Its Idempotency-Key follows from the command, so it is no secret."""
+    async def add_checkpoint_key(self) -> bool:
+        """Give a key to a task of version 3.0.0. Its Idempotency-Key follows from the command, so it is no secret.
+
+        Returns whether the task had none.
+        """
         if (reader := self.find_task()) is None or reader.group.checkpoint_key:
-            return
+            return False
         self.load_ledger()  # it may be archived
         group = reader.group
         submission = replace(self._submission, specs=[reader.raw_spec], content=group.content)
         await self._write_submit(submission, group.roots, group.created_ms)
+        return True
 
     async def _write_submit(self, submission: user_facts.Submission, roots: Mapping[str, str], created_ms: int) -> None:
         origin = user_facts.SubmitOrigin(
