@@ -523,7 +523,8 @@ class TaskChanger:
         task = describe_changed_task(store.open_possibly_deleted_task(call.id), run_key)  # it may be archived by now
         for command in commands:
             if isinstance(command, StartRun) and call.arguments.accept_new:
-                task.warnings += explain_acceptance(command, reader)
+                obstacle = TaskLosses(reader, self._registry).explain_reload_obstacle(reader.effective.spec)
+                task.warnings += explain_acceptance(command, reader, can_reload=not obstacle)
         if call.action == "replace" and (before.run is not None or "sites" in before.spec):
             earlier = msgspec.convert(before.spec, TaskSpec)
             task.warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)

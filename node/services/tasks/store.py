@@ -123,16 +123,17 @@ def name_run(kind: str, reader: TaskReader, key: str) -> str:
     )
 
 
-def explain_acceptance(start: StartRun, reader: TaskReader) -> list[str]:
+def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool, reads_all: bool = False) -> list[str]:
     """Name what a run accepts. Rows that an incremental task has copied meanwhile lack the new columns."""
     if not start.accepted:
         return []
     texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
-    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
+    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None and not reads_all:
         only = "".join(
             f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
         )
-        command = f"collect run {reader.group.name or reader.id} --full-refresh{only}"
-        texts.append(f"rows that were copied earlier lack the new columns until they change; `{command}` fills them in")
+        option = "--reload" if can_reload else f"--full-refresh{only}"
+        command = f"collect run {reader.group.name or reader.id} {option}"
+        texts.append(f"the earlier rows lack the new columns until they change; to fill them, run `{command}`")
     return texts

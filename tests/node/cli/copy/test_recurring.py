@@ -151,6 +151,23 @@ def test_a_new_column_is_named_until_a_reload_fills_it(options: tuple[str, ...])
     assert read_result(*arguments).warnings == []
 
 
+@pytest.mark.parametrize("options", [(), ("--reload",)])
+def test_a_reload_fills_an_accepted_column(options: tuple[str, ...]) -> None:
+    create_table("shop.db", 1, 2)
+    drop = 'transform=[{"plugin": "fields", "drop": ["at"]}]'
+    arguments = ("shop.db", "copy.db", "--table", "t", *CURSOR, *KEY, "--set", drop)
+    read_result(*arguments)
+    run_sql("shop.db", "ALTER TABLE t ADD currency text DEFAULT 'EUR'")
+    read_result(*arguments)
+    run_sql("shop.db", "UPDATE t SET at = 3 WHERE id = 2")
+    warnings = str(read_result(*arguments, "--accept-new", *options).warnings)
+    assert "--full-refresh" not in warnings
+    assert warnings.count("repeat the command with --reload") == (0 if options else 1)
+    if not options:
+        assert read_result(*arguments, "--reload").warnings == []
+    assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
+
+
 def test_a_new_column_of_a_folder_needs_a_refresh_or_can_be_dismissed() -> None:
     create_table("shop.db", 1)
     arguments = ("shop.db", "lake/", "--format", "jsonl", *CURSOR)
