@@ -139,11 +139,11 @@ def explain_kept_rows(place: str) -> str:
 
 
 def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
-    """Return the warning of a sink whose first run with `on_delete` has left rows that the source does not have."""
+    """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have."""
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     return (
-        f"{place} keeps {count} that the source does not have, because on_delete applies only to "
-        f"rows that were copied since it was set; delete such rows yourself, or {remedy}"
+        f"{place} keeps {count} that this source does not have: on_delete spares the rows of other writers, and those "
+        f"that were gone before it was set; delete the latter yourself, or if nothing else writes there, {remedy}"
     )
 
 

@@ -98,7 +98,9 @@ def add_on_delete(sink: str, on_delete: str) -> tuple[str, ...]:
     read_result(*keeping)
     run_sql("shop.db", "DELETE FROM t WHERE id < 3")
     (warning,) = read_result(*deleting).warnings
-    assert re.search(r"keeps 2 rows .* on_delete .* --full-refresh$", warning)
+    assert re.search(
+        r"keeps 2 rows .* on_delete .* other writers.* if nothing else writes there, .* --full-refresh$", warning
+    )
     assert read_result(*deleting).warnings == []
     read_result(*keeping)
     assert read_result(*deleting).warnings == [warning]
