@@ -263,7 +263,6 @@ def _explain_missing_privilege(text: str, options: MongoOptions) -> Permanent:
 
 
 def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
-    from dns.exception import DNSException
     from pymongo import errors
 
     user, _, server = urlsplit(options.url).netloc.rpartition("@")
@@ -283,7 +282,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
         case errors.ConfigurationError() if "Sessions are not supported" in text:
             # The driver says this of a connection that was made while the server was starting.
             return Retryable(f"{server} has no sessions yet, so it may still be starting", code="unreachable")
-        case errors.ConfigurationError() if isinstance(error.__context__, DNSException | OSError):  # mongodb+srv
+        case errors.ConfigurationError() if type(error.__context__).__module__.startswith("dns."):  # mongodb+srv
             return Retryable(f"cannot look up {server}: {text}; check url and the network", code="unreachable")
         case errors.ConfigurationError():
             return Permanent(f"url: {text}", code="options")

@@ -16,7 +16,7 @@ async def test_a_state_of_redis_is_an_outage(redis: str, state: str) -> None:
     connection = RedisConnection(make_context(RedisOptions(url=redis)))
     with pytest.raises(Retryable) as raised:
         async with connection as client:
-            await client.eval(f"return redis.error_reply('{state} not now')", 0)
+            await client.register_script(f"return redis.error_reply('{state} not now')")()
     await connection.close()
     assert is_outage(raised.value.code)
 

@@ -376,14 +376,14 @@ class Copier:
         run = reader.describe_task().run
         return _can_continue(reader) if self._hides_fields else bool(run and run.error)
 
-    def _accept_new_names(self, run: StartRun, *, reads_all: bool = False) -> StartRun:
+    def _accept_new_names(self, run: StartRun) -> StartRun:
         """With --accept-new, let the run copy what earlier calls have held back."""
         if not self._options.accept_new:
             return run
         reader = self._node.open_task()
         run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held_back)
         can_reload = self._is_replayable and not (self._follows or explain_reload_obstacle(self._list_sinks()))
-        self.result.warnings += explain_acceptance(run, reader, can_reload=can_reload, reads_all=reads_all)
+        self.result.warnings += explain_acceptance(run, reader, can_reload=can_reload)
         return run
 
     def _retries_steps(self) -> bool:
@@ -494,7 +494,7 @@ class Copier:
         if (self._options.reload or self._is_incremental) and not replaces:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
-        await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run, reads_all=True)])
+        await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 
     def _should_keep_upserted_rows(self) -> bool:
         """Decide whether a start-over updates existing rows by key. Raises UsageError if it must do so, but cannot.

@@ -123,13 +123,13 @@ def name_run(kind: str, reader: TaskReader, key: str) -> str:
     )
 
 
-def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool, reads_all: bool = False) -> list[str]:
+def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool) -> list[str]:
     """Name what a run accepts. Rows that an incremental task has copied meanwhile lack the new columns."""
     if not start.accepted:
         return []
     texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
-    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None and not reads_all:
+    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
         only = "".join(
             f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
         )

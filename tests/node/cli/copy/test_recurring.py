@@ -4,6 +4,8 @@ import asyncio
 import json
 import re
 import shutil
+import subprocess
+import sys
 import uuid
 from pathlib import Path
 from typing import Any
@@ -12,7 +14,7 @@ import pytest
 from aiohttp import web
 from pymongo import MongoClient
 
-from tests.node.cli.copy.conftest import locate_state, read_error, read_result
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result
 from tests.node.cli.copy.test_losses import run_sql
 from tests.plugins.http_server import FakeApi
 
@@ -153,8 +155,21 @@ def test_a_new_column_is_named_until_a_reload_fills_it(options: tuple[str, ...])
     assert read_result(*arguments).warnings == []
 
 
-@pytest.mark.parametrize("options", [(), ("--reload",)])
-def test_a_reload_fills_an_accepted_column(options: tuple[str, ...]) -> None:
+def test_a_copy_without_a_checkpoint_key_warns_once() -> None:
+    create_table("shop.db", 1)
+    drop = 'transform=[{"plugin": "fields", "drop": ["id"]}]'
+    arguments = ("shop.db", "lake/", "--format", "jsonl", *CURSOR, "--set", drop)
+    as_version_3_0_0 = (
+        "from node.security.keys import ClusterKey; ClusterKey.derive_checkpoint_key = lambda *_: ''; "
+        f"import runpy; runpy.run_path({COMMAND[0]!r}, run_name='__main__')"
+    )
+    subprocess.run([sys.executable, "-c", as_version_3_0_0, "copy", *arguments], check=True)
+    (warning,) = read_result(*arguments).warnings
+    assert re.search(r"not encrypted.*--full-refresh", warning)
+    assert read_result(*arguments).warnings == []
+
+
+def test_a_reload_fills_an_accepted_column() -> None:
     create_table("shop.db", 1, 2)
     drop = 'transform=[{"plugin": "fields", "drop": ["at"]}]'
     arguments = ("shop.db", "copy.db", "--table", "t", *CURSOR, *KEY, "--set", drop)
@@ -162,11 +177,10 @@ def test_a_reload_fills_an_accepted_column(options: tuple[str, ...]) -> None:
     run_sql("shop.db", "ALTER TABLE t ADD currency text DEFAULT 'EUR'")
     read_result(*arguments)
     run_sql("shop.db", "UPDATE t SET at = 3 WHERE id = 2")
-    warnings = str(read_result(*arguments, "--accept-new", *options).warnings)
+    warnings = str(read_result(*arguments, "--accept-new").warnings)
     assert "--full-refresh" not in warnings
-    assert warnings.count("repeat the command with --reload") == (0 if options else 1)
-    if not options:
-        assert read_result(*arguments, "--reload").warnings == []
+    assert warnings.count("repeat the command with --reload") == 1
+    assert read_result(*arguments, "--reload").warnings == []
     assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
 
 
