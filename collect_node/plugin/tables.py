@@ -142,8 +142,8 @@ def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
     """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have."""
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     return (
-        f"{place} keeps {count} that this source does not have: on_delete spares the rows of other writers, and those "
-        f"that were gone before it was set; delete the latter yourself, or if nothing else writes there, {remedy}"
+        f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
+        f"gone before it was set; delete the latter, or if nothing else writes there, {remedy}"
     )
 
 

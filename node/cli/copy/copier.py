@@ -594,7 +594,8 @@ class Copier:
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
                 retried = reader.live_run.find_retried_shard() if reader.live_run else None
-                fatal = self._find_fatal_error(task, [(error.code, error.reason) for error in errors])
+                causes = [(error.code, error.reason) for error in errors]
+                fatal = None if task.state in TERMINAL else self._find_fatal_error(task, causes)
                 bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
                 if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
