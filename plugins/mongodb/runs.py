@@ -112,7 +112,7 @@ class SeenKeys:
             context.warn(
                 f"the collection {self._target.name!r} keeps {format_count(kept, 'document')} that this run did not "
                 "copy, because an upsert into MongoDB does not remove them when it starts over; delete them yourself, "
-                f"or empty the collection and run `{context.refresh_command}`"
+                f"or, if nothing else writes there, empty the collection and run `{context.refresh_command}`"
             )
         await tasks.update_one(task, {"$unset": {"refresh": ""}})
         if on_delete == "keep":
