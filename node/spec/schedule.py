@@ -118,3 +118,11 @@ def _find_next_in_cron(schedule: str, timezone: str, after: datetime) -> datetim
 def format_run_instant(ms: int) -> str:
     """Format an instant in UTC as the start of a run id. For a scheduled run it is the whole id."""
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
+
+
+def format_instant_after(run: str) -> str:
+    """Format the second after the instant with which a run id begins; "" if it has none, as an imported run may."""
+    try:
+        return format_run_instant(int(datetime.fromisoformat(run[: run.index("Z") + 1]).timestamp() + 1) * 1000)
+    except ValueError:
+        return ""

@@ -577,7 +577,8 @@ class Copier:
         return [AbandonRun(request.run)] if request else []
 
     def _name_run(self, kind: str) -> str:
-        return name_run(kind, self._node.open_task(), uuid.uuid4().hex)
+        published = [sink.content.history.run for sink in self._list_sinks()]
+        return name_run(kind, self._node.open_task(), uuid.uuid4().hex, published=published)
 
     # ---- during and after the run
 

@@ -8,12 +8,9 @@ A run that `after` has started records the upstream runs that it follows, so no 
 its start is compared with the end of the upstream runs. Retries and replays complete an earlier run, and do not count.
 """
 
-import contextlib
-import datetime as dt
-
 import msgspec
 
-from node.spec.schedule import format_run_instant
+from node.spec.schedule import format_instant_after, format_run_instant
 from state import merge
 from state.entries import TaskFacts, TaskGroup
 from state.facts import FIRST_RUN, RunFact
@@ -87,6 +84,5 @@ def find_triggered_run(
     instant = format_run_instant(ms)
     last = max(facts.runs, default="")
     if f"{instant}{_TRIGGERED}{ms}" <= last:  # run ids must sort by age
-        with contextlib.suppress(ValueError):  # an imported run may have any id
-            instant = format_run_instant(int(dt.datetime.fromisoformat(last[: len(instant)]).timestamp() + 1) * 1000)
+        instant = format_instant_after(last) or instant
     return RunRequest(f"{instant}{_TRIGGERED}{ms}", 0, max(ms, group.created_ms, desired.updated_ms), "schedule")

@@ -1,6 +1,5 @@
 """The tasks on which their steward still has to act: requests, schedule and current run of each."""
 
-import contextlib
 import datetime as dt
 import functools
 import heapq
@@ -24,7 +23,7 @@ from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute
 from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.functions import list_function_offers
-from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
+from node.spec.schedule import compute_start_delay, find_next_instant, format_instant_after, format_run_instant
 from node.spec.streams import list_all_transforms
 from plugins.site_buffer import BUFFER_SINK
 from sharding.ids import TaskId
@@ -303,8 +302,7 @@ class LiveTask:
         instant = last[: len(name)]
         rest = f"-{self.desired.revision:06d}-timed-{name}"
         if instant + rest < last:
-            with contextlib.suppress(ValueError):  # an imported run may have any id
-                instant = format_run_instant(int(dt.datetime.fromisoformat(instant).timestamp() + 1) * 1000)
+            instant = format_instant_after(last) or instant
         return instant + rest
 
     def find_next_request(self) -> RunRequest | None:

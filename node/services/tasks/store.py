@@ -3,7 +3,7 @@
 import asyncio
 import shlex
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
@@ -13,6 +13,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
+from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
 from state.entries import TaskGroup
@@ -114,9 +115,13 @@ def describe_changed_task(reader: TaskReader, run_key: str) -> Task:
     return task
 
 
-def name_run(kind: str, reader: TaskReader, key: str) -> str:
-    """Name a new run so that it sorts after all runs of the task that this node knows."""
+def name_run(kind: str, reader: TaskReader, key: str, *, published: Iterable[str] = ()) -> str:
+    """Name a new run so that it sorts after all runs of the task that this node knows.
+
+    `published`: runs that the sinks have. Those of another state folder may have any revision, or a later time.
+    """
     known = {*reader.facts.runs, *(request.run for request in reader.desired.requests)}
+    known |= {format_instant_after(run) for run in published if run not in known}
     revision = reader.desired.revision + 1
     return user_facts.derive_run_id(
         kind, reader.group.tenant, key, now_ms=read_wall_ms(), revision=revision, known=known

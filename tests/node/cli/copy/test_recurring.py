@@ -220,3 +220,18 @@ async def test_an_api_warns_of_a_new_field_and_of_the_cursor_that_its_parents_sh
     finally:
         await api.server.close()
     assert read_ids() == [2, 5, 6]
+
+
+def test_an_upsert_follows_a_run_of_other_state_that_has_a_later_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other host's clock is ahead. The same happens if both runs start within one second."""
+    create_table("shop.db", 1, 2)
+    arguments = ("shop.db", "copy.db", *KEY, *CURSOR, "--yes")
+    read_result(*arguments)
+    Path("sitecustomize.py").write_text("import time\ntime.time_ns = lambda now=time.time_ns: now() + 3600 * 10**9\n")
+    with monkeypatch.context() as other_host:
+        other_host.setenv("PYTHONPATH", str(Path.cwd()))
+        other_host.setenv("XDG_STATE_HOME", str(Path("other").resolve()))
+        read_result(*arguments)
+    run_sql("shop.db", "UPDATE t SET id = 3, at = 3 WHERE id = 2")
+    read_result(*arguments)
+    assert read_ids() == [1, 2, 3]
