@@ -8,7 +8,9 @@ arguments, environment, folder and descriptors, which they can signal and wait f
     server      imports the product, and turns each fork into the requested program
     plugin      the option `--fork` and the marker `real_start`
 
-A program still has a real start if it runs behind a shell or another wrapper, if a variable such as PYTHONPATH would
-change its start, or if the test has the marker `real_start`. Use the marker to test imports, memory or the start
-itself. Forks share their modules and their hash seed, which could hide a fault, so the nightly run uses none.
+A program still has a real start if it runs behind a shell or another wrapper, or in another namespace, if a variable
+such as PYTHONPATH would change its start, or if the test has the marker `real_start`. Use the marker to test imports,
+memory or the start itself.
+
+Forks share their modules and their hash seed, which could hide a fault, so the nightly run uses none.
 """

@@ -47,7 +47,7 @@ class ForkClient:
         self.is_enabled = True
         self._connection = connection
         self._owner = os.getpid()
-        self._startup_variables = _select_startup_variables(os.environ)
+        self._surroundings = _describe_surroundings(os.environ)
         self._lock = threading.Lock()
 
     def patch_popen(self) -> None:
@@ -72,7 +72,7 @@ class ForkClient:
             return None
         given = os.environ if options["env"] is None else options["env"]
         environment = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
-        if _select_startup_variables(environment) != self._startup_variables:
+        if _describe_surroundings(environment) != self._surroundings:
             return None
         streams = enumerate(options[name] for name in ("p2cread", "c2pwrite", "errwrite"))
         descriptors = {number: number if ours == -1 else ours for number, ours in streams}
@@ -114,8 +114,11 @@ def _read_command(options: Mapping[str, Any]) -> list[str] | None:
     return command if any(command[:5] == [*LAUNCHER, module] for module in LAUNCHED_MODULES) else None
 
 
-def _select_startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLES)}
+def _describe_surroundings(environment: Mapping[str, str]) -> object:
+    """Describe what a fork takes from the server, while a real start takes it from the calling thread."""
+    variables = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLES)}
+    namespaces = [Path("/proc/thread-self/ns", kind).readlink() for kind in ("net", "mnt", "user")]
+    return variables, namespaces, os.geteuid()
 
 
 def _read_umask() -> int:

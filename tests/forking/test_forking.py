@@ -1,11 +1,13 @@
 """A fork behaves as a real start does, which is the oracle here."""
 
+import ctypes
 import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -14,6 +16,8 @@ import pytest
 from tests.forking.client import ForkClient
 from tests.forking.plugin import run_fork_server
 from tests.node.cli.copy.conftest import COMMAND
+from tests.plugins.credentials.cloud import CLONE_NEWNET
+from tests.scenarios.rights import needs_networks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt a fork")
 
@@ -67,3 +71,17 @@ def test_a_fork_is_a_child_that_takes_signals() -> None:
         assert process.cmdline()[1:3] == command
         os.killpg(fork.pid, signal.SIGTERM)
         assert fork.wait() == -signal.SIGTERM
+
+
+@pytest.mark.core
+@pytest.mark.root
+@needs_networks
+@pytest.mark.usefixtures("client")
+def test_a_program_stays_in_the_network_namespace_of_its_thread() -> None:
+    def start_in_namespace() -> None:
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0
+        with subprocess.Popen([COMMAND[0], "--arguments-from-stdin"], stdin=subprocess.PIPE) as child:
+            assert Path(f"/proc/{child.pid}/ns/net").readlink() == Path("/proc/thread-self/ns/net").readlink()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(start_in_namespace).result()

@@ -27,7 +27,7 @@ SERVERS = {
     "metadata": "http://169.254.169.254",
     "container": "http://169.254.170.2",
 }
-_CLONE_NEWNET = 0x40000000
+CLONE_NEWNET = 0x40000000
 _ADDRESSES = "ip link set lo up; ip address add 169.254.169.254/32 dev lo; ip address add 169.254.170.2/32 dev lo"
 
 
@@ -84,7 +84,7 @@ def _ask_control(prefix: str) -> list[str]:
 
 
 def _enter_new_namespace() -> None:
-    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot create a network namespace")
     subprocess.run(["sh", "-ec", _ADDRESSES], check=True)
 
