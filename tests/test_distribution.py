@@ -1,6 +1,10 @@
 """Distributing the tests loses and duplicates none, and each worker begins with its own kind of test."""
 
+import json
+from pathlib import Path
+
 import pytest
+import yaml
 
 from tests.distribution import SCENARIO_PREFIX, SIMULATION_PREFIX, distribute_tests
 
@@ -35,3 +39,11 @@ def test_each_process_begins_with_its_kind() -> None:
 def test_few_processes_keep_the_order(workers: int) -> None:
     tests = _make_test_ids(9, 30, 20)
     assert distribute_tests(tests, workers, str) == tests
+
+
+def test_the_nightly_run_has_every_part() -> None:
+    root = Path(__file__).parents[1]
+    parts = (root / "Makefile").read_text().partition("\nPARTS := ")[2].splitlines()[0].split()
+    workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text())
+    assert json.dumps([*parts, "rest"]) in workflow["jobs"]["servers"]["strategy"]["matrix"]["part"]
+    assert all((root / "tests" / part).is_dir() for part in parts)

@@ -12,6 +12,8 @@ import pytest
 
 from tests import wheel
 
+pytestmark = pytest.mark.core
+
 ROOT = Path(__file__).resolve().parent.parent
 
 

@@ -19,6 +19,8 @@ from tests.combinations.rounds import MAX_CASES, play_round
 from tests.combinations.sources import SOURCES
 from tests.plugins.tables.targets import TARGETS
 
+pytestmark = pytest.mark.core
+
 CHOSEN = os.environ.get("COMBINATION", "")
 ROUNDS = int(os.environ.get("COMBINATION_ROUNDS", "0"))
 SEED = int(os.environ.get("COMBINATION_SEED", "1"))

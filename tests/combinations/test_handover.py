@@ -21,6 +21,8 @@ from tests.node.cli.copy.conftest import COMMAND
 from tests.plugins.tables.targets import TARGETS
 from tests.waiting import HANG_TIMEOUT
 
+pytestmark = pytest.mark.core
+
 _CASES = (
     "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column",
     "sqlite full all-tables direct primary-key mask sqlite our-table delete add_column",

@@ -22,6 +22,8 @@ from tests.plugins.kafka.test_debezium import ONCE, _home, copy, drop_slots
 
 __all__ = ["_home"]
 
+pytestmark = pytest.mark.core
+
 MAX_READS = 10
 """The broker shows a transaction a moment after its commit, so the first read may be too early."""
 _TRANSFORMS: dict[str, tuple[dict[str, Any], str]] = {

@@ -22,6 +22,8 @@ from tests.node.cli.migrate.conftest import _home, create_sink, run_migration, s
 
 __all__ = ["_home"]
 
+pytestmark = pytest.mark.core
+
 _PARTS = (
     ("postgresql", "sqlite", "postgresql-changes", "mysql-changes"),
     ("no-key", "primary-key"),

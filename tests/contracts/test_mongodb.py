@@ -17,7 +17,10 @@ from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from tests.plugins.sample_data import make_request
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"),
+]
 """The driver forgets a socket if its client is closed while it connects."""
 
 DAY = dt.datetime(2024, 1, 1)  # noqa: DTZ001 -- as the driver returns dates

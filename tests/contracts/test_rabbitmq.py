@@ -1,10 +1,14 @@
 """The contract of the RabbitMQ plugins, on a server."""
 
+import pytest
+
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
 from tests.plugins.queues import ScratchQueue
 from tests.plugins.sample_data import make_request
+
+pytestmark = pytest.mark.core
 
 
 async def test_the_source_meets_the_contract(rabbitmq: str) -> None:

@@ -16,6 +16,8 @@ from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
 from tests.plugins.sample_data import make_request, restore_types
 
+pytestmark = pytest.mark.core
+
 _names = itertools.count()
 
 

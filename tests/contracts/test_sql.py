@@ -12,6 +12,8 @@ from tests.plugins.sample_data import make_request
 
 __all__ = ["base"]
 
+pytestmark = pytest.mark.core
+
 ROWS: list[Record] = [
     {
         "id": number,

@@ -19,6 +19,8 @@ from tests.ports import reserve_ports
 from tests.reference import ROOT
 from tests.servers import find_program, run_postgresql
 
+pytestmark = pytest.mark.core
+
 SKIPPED_PREFIXES = ("python3 -m venv", "pip install", "sudo ")
 """Lines that install something. `make install-test` runs those that install collect-node."""
 BLOCK_END_MARKER = "--- end of a block ---"

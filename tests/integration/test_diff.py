@@ -23,7 +23,7 @@ from tests.integration.test_postgresql_changes import (
 )
 from tests.scenarios.mesh import wait_for_end, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"
 USERS = """CREATE TABLE users (id int PRIMARY KEY, email text, seen timestamptz NOT NULL);
 INSERT INTO users SELECT n, n || '@example.org', '2024-01-01Z'::timestamptz + n * interval '1.001 s'

@@ -33,7 +33,7 @@ from tests.plugins.databases import ScratchDatabase
 from tests.plugins.lakes.formats import FORMATS
 from tests.scenarios.mesh import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 CSV = b"id,name\n1,a\n2,b\n"
 JSON = b'[{"id": 1, "name": "a"}, {"id": 2, "name": "b"}]'
 JSONL = b'{"id": 1, "name": "a"}\n{"id": 2, "name": "b"}\n'

@@ -12,7 +12,7 @@ from collect_node import RunFailed
 from tests.integration.test_postgresql_changes import Replication, count_rows, start_replication
 from tests.scenarios.mesh import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 TABLES = ("checked", "healthy", "locked", "named", "viewed", "widened")
 CREATE = "CREATE TABLE {0} (id int PRIMARY KEY, note varchar(9), email text); INSERT INTO {0} VALUES (1, 'a', 'b');"
 NEEDS_EMAIL = {"named": {"transform": [{"plugin": "fields", "where": "id <> 0 OR email IS NULL"}]}}

@@ -27,6 +27,7 @@ from tests.plugins.http_server import serve_api
 from tests.waiting import HANG_TIMEOUT
 
 pytestmark = [
+    pytest.mark.core,
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"),
 ]

@@ -35,6 +35,8 @@ from tui.view import ControlCommand
 from tui.watcher import MeshWatcher
 
 __all__ = ["node"]
+
+pytestmark = pytest.mark.core
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
 EDIT: dict[str, Any] = {"transform": [{"plugin": "fields", "set": {"note": "edited"}}]}
 

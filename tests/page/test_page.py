@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 XSS_PAYLOAD = "<img src=x onerror=document.title='hacked'>"
 HOSTILE_FILE_NAME = f"{XSS_PAYLOAD}.csv"
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.core, pytest.mark.asyncio(loop_scope="module")]
 
 
 def make_spec(name: str, path: str, **more: Any) -> dict[str, Any]:

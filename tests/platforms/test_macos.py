@@ -10,6 +10,8 @@ import pytest
 from tests.platforms import commands
 from tests.wheel import clean_environment
 
+pytestmark = pytest.mark.core
+
 
 def run_as_macos(check: str, folder: Path) -> None:
     """The temporary folder is long, as on macOS."""

@@ -32,7 +32,14 @@ FULL = [
     for nodes in os.environ.get("CHAOS_NODES", "3 5").split()
 ]
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, flights.needs_flights, needs_networks]
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.processes,
+    pytest.mark.root,
+    pytest.mark.shared,
+    flights.needs_flights,
+    needs_networks,
+]
 
 
 @pytest.mark.parametrize(("fault", "nodes"), FULL if SECONDS else SHORT)

@@ -19,7 +19,7 @@ from tests.scenarios.rights import mount_tmpfs, needs_mounts
 
 SEED = choose_seed()
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 

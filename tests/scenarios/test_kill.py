@@ -37,7 +37,7 @@ TABLE = f"""CREATE TABLE events AS SELECT gen_random_uuid() AS id, jsonb_build_o
     FROM generate_series(1, {TABLE_ROWS}) n"""
 """Each of three shards commits twice before its end. The array keeps its bounds only if nothing decodes it."""
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 
 @pytest.mark.shared

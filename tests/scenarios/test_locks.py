@@ -10,7 +10,7 @@ from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from tests.scenarios.mesh import Mesh, Node, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 TTL = 3.0
 

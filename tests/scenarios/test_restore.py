@@ -19,7 +19,7 @@ from node.core.task_view import format_timestamp
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import Mesh, wait_for_records, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 SHORT = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}
 YEARLY = {**SHORT, "schedule": "0 0 1 1 *"}

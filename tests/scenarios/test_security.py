@@ -17,7 +17,7 @@ from tests.scenarios.mesh import Mesh, Node, fetch_cluster, wait_until
 
 COLLECT = Path(sys.executable).with_name("collect")
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 
 async def run_collect(node: Node, *words: str, code: int = 0) -> str:

@@ -230,6 +230,7 @@ async def company(tmp_path_factory: pytest.TempPathFactory, postgresql: str) -> 
         yield company
 
 
+@pytest.mark.core
 async def test_a_site_writes_only_as_itself(company: Company) -> None:
     forged = {**ROW, "_site": "honest"}
     keyed = Schema((Field("_site", TEXT), *SCHEMA.fields), ("_site", "id"))

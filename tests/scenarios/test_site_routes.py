@@ -187,6 +187,7 @@ async def test_a_sink_without_types_gets_the_same_text_as_on_one_node(mesh: Site
     assert read_jsonl(root / "remote" / site.name) == [row | {"_site": site.name} for row in read_jsonl(root / "local")]
 
 
+@pytest.mark.core
 async def test_sources_that_forget_lose_nothing_in_an_outage(mesh: SiteMesh, redis: str) -> None:
     site, key, rows = mesh.sites[1], uuid.uuid4().hex, list[tuple[str, int]]()
     sources = {

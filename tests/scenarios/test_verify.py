@@ -25,7 +25,7 @@ from tests.scenarios.mesh import (
 from tests.scenarios.test_disk import SEED
 from tests.waiting import HANG_TIMEOUT
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 SCHEDULED_SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 SHORT = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}

@@ -46,6 +46,7 @@ def test_no_acknowledgement_waits_for_another_region(seed: int) -> None:
     assert {task.acked for task in tasks} == {1}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_region_that_is_cut_off_goes_on_and_merges(seed: int) -> None:
     """Both sides take, control and finish tasks; afterwards all is one, and nothing is lost."""
@@ -81,6 +82,7 @@ def test_a_region_that_is_cut_off_leaves_the_others_tasks_alone(seed: int) -> No
     planet.settle()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_dead_region_is_taken_over_and_its_tasks_go_home(seed: int) -> None:
     planet = MultiRegionWorld(seed)

@@ -12,6 +12,8 @@ import pytest
 from tests.repetitions import list_seeds
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
 
+pytestmark = pytest.mark.core
+
 SEEDS = list_seeds(suite=6, campaign=30)
 FAILED_ONCE = (89, 242)
 """89: another steward's outcomes arrive while a part of their batch is not durable yet.

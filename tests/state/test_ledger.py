@@ -32,6 +32,8 @@ from state.facts import (
 )
 from state.ledger import Ledger, SequenceGap
 
+pytestmark = pytest.mark.core
+
 AUTHORS = [Writer("a.1"), Writer("b.1"), Writer("b.2"), Writer("c.7")]
 BATCHES = ["p", "q"]
 FactOf = tuple[str | None, str, Fact]

@@ -29,7 +29,7 @@ from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.sql.writing.test_sink_types import Loader, to_columns
 from tests.plugins.sql.writing.test_tables import Warehouse
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 HOLDER = "import duckdb, sys; db = duckdb.connect(sys.argv[1], read_only=True); print(flush=True); sys.stdin.read()"
 
 

@@ -20,7 +20,7 @@ from plugins.files.formats.excel import ExcelOptions, ExcelSource
 from tests.plugins.files.typed_copy import copy_to_parquet
 from tests.plugins.sample_data import collect_run, make_request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 
 EARLY_XLS = """
 eNq7cF7wwcKNUg8Z0IAdAzPDv/+cDGxIYoxAzAnjCDAA5f//BzFhNAcQ/x8FQwpwcgAjko2VYTfvGXZQHILi+yEDE8MGloNAkoHhERDHMBQw+OXnpSrQ

@@ -101,6 +101,7 @@ async def test_a_pattern_selects_the_objects_to_read(remote: Place) -> None:
     assert records[-1] == {"id": "-1", "town": "Ulm"}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("kind", "name"), [(AvroSource, "a.avro"), (ExcelSource, "a.xlsx"), (XmlSource, "a.xml")])
 async def test_other_formats_are_read_plain_and_from_an_archive(bucket: Files, kind: Any, name: str) -> None:
     file, packed = BytesIO(), BytesIO()
@@ -187,6 +188,7 @@ async def test_a_sink_in_a_bucket_meets_the_contract(remote: Place, tmp_path: Pa
     await check_sink(JsonlSink, make_bucket_target(remote, tmp_path), seeds=3 if isinstance(remote, Files) else 1)
 
 
+@pytest.mark.core
 async def test_a_bucket_takes_single_files_and_partitions(remote: Place, tmp_path: Path) -> None:
     rows = [{"id": number, "town": town} for number, town in enumerate(["Ulm", "Bonn", "Ulm"])]
     await write(tmp_path, CsvSink, rows, rows[:1], path=f"{remote.base}/out/towns.csv", **remote.options)

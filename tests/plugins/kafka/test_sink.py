@@ -111,6 +111,7 @@ async def test_a_key_goes_to_the_partition_that_java_chooses(destination: Destin
     }
 
 
+@pytest.mark.core
 async def test_a_stale_writer_writes_nothing_and_leaves_its_successor_alone(destination: Destination) -> None:
     stale, _ = await destination.open_sink()
     await commit_ids(stale, None, 2)

@@ -19,6 +19,8 @@ from plugins.kafka.decoding import MessageDecoder, infer_schema
 from plugins.kafka.source import KafkaSource
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
 
+pytestmark = pytest.mark.core
+
 
 @dataclass
 class Runs:

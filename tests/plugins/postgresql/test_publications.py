@@ -15,7 +15,7 @@ from plugins.postgresql.changes import PostgresqlChanges
 from tests.plugins.databases import ScratchDatabase
 from tests.servers import LOGICAL_SERVERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("server", LOGICAL_SERVERS)]
+pytestmark = [pytest.mark.core, pytest.mark.slow, pytest.mark.parametrize("server", LOGICAL_SERVERS)]
 
 FULL = "ALTER TABLE t REPLICA IDENTITY FULL"
 FULL_P1 = "ALTER TABLE p1 REPLICA IDENTITY FULL"

@@ -32,6 +32,8 @@ from plugins.redis.streams import RedisStream
 from tests.plugins.sample_data import make_request
 from tests.servers import run_redis
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def client(redis: str) -> Iterator[Any]:

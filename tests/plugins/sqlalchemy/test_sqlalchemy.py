@@ -121,6 +121,7 @@ async def test_the_sink_meets_the_contract(db: Database, mode: str) -> None:
     await check_sink(SqlAlchemySink, create_target, seeds=2)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("key", [", PRIMARY KEY (name, price, id)", ""])
 async def test_the_source_meets_the_contract(db: Database, key: str) -> None:
     columns = (

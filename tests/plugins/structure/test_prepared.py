@@ -1,8 +1,12 @@
 """Into a sink that has the application's own tables."""
 
+import pytest
+
 from plugins.structure.plan import TablePair
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move, create_owned_database, run_script
+
+pytestmark = pytest.mark.core
 
 
 async def test_one_plan_names_every_misfit(mariadb: str, postgresql: str) -> None:

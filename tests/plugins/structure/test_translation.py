@@ -17,6 +17,8 @@ from plugins.structure.plan import PHASES
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move, connect, create_owned_database, run_script
 
+pytestmark = pytest.mark.core
+
 MYSQL = r"""
 CREATE TABLE shops (
   id bigint unsigned AUTO_INCREMENT PRIMARY KEY, code int, login varchar(9) UNIQUE,

@@ -11,7 +11,7 @@ from collect_node.plugin.table_suite import CASES, SinkDriver, check_table_sink
 from tests.plugins.tables import targets
 from tests.plugins.tables.targets import TARGETS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -14,7 +14,7 @@ from redis import Redis
 from plugins.files.writing.commits import OWNER_FILE
 from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 ROWS = "SELECT id, name FROM t ORDER BY id"
 
 

@@ -22,6 +22,8 @@ from tests.plugins.sqlalchemy.test_sqlalchemy import URL
 from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
 from tests.plugins.tables.targets import TARGETS
 
+pytestmark = pytest.mark.core
+
 SHOP = [
     "CREATE TABLE towns (id bigint, part bigint, PRIMARY KEY (part, id))",
     """CREATE TABLE users (id bigint PRIMARY KEY, name varchar(20) UNIQUE, town bigint, part bigint,

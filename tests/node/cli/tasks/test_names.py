@@ -33,6 +33,8 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.waiting import HANG_TIMEOUT, block_until
 
+pytestmark = pytest.mark.core
+
 SECRET = "private"
 MASK = {"plugin": "fields", "mask": {"email": "redact"}}
 KINDS = ("csv", "parquet", "jsonl", "http", "sqlite", "mongodb", "postgresql-changes", "mongodb-changes")

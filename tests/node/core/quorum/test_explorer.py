@@ -7,6 +7,8 @@ import pytest
 
 from tests.node.core.quorum.explorer import LeaseSimulation
 
+pytestmark = pytest.mark.core
+
 SEEDS = int(os.environ.get("LEASE_SEEDS", "25"))
 FIRST_SEED = int(os.environ.get("LEASE_SEED", "1"))
 

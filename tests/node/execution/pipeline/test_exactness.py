@@ -33,6 +33,8 @@ from plugins.net import NetworkRules
 from plugins.registry import Registry
 from tests.waiting import HANG_TIMEOUT
 
+pytestmark = pytest.mark.core
+
 ROW_COUNT = 3000
 
 

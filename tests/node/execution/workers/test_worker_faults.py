@@ -19,7 +19,7 @@ from tests.node.execution.conftest import job
 from tests.node.execution.workers.test_runner import Desk, rename_job
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 ENDLESS: dict[str, Any] = {"total": 10**9, "size": 1, "pause": 0.02}
 MEDIUM: dict[str, Any] = {"total": 60, "size": 1, "pause": 0.02}

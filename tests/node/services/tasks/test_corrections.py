@@ -15,7 +15,7 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 YEARLY = "0 0 1 1 *"
 
 

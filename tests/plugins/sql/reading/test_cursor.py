@@ -19,6 +19,8 @@ from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import SERVERS, ScratchDatabase, connect_session
 from tests.plugins.sample_data import make_request
 
+pytestmark = pytest.mark.core
+
 
 class IncrementalTask:
     """`run`: changes the database. `keyed`: the sink has a key."""

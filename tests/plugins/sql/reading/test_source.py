@@ -22,6 +22,8 @@ from tests.waiting import NEVER, block_until
 
 __all__ = ["base", "mysql", "postgres"]
 
+pytestmark = pytest.mark.core
+
 
 async def read_rows(base: ScratchDatabase, request: CollectRequest | None = None, **options: Any) -> list[Record]:
     chosen = SqlSource.Options(url=base.url, **options)

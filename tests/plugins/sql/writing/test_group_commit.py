@@ -31,6 +31,8 @@ from tests.plugins.databases import Session, name_state_table, open_session, sha
 
 __all__ = ["shared"]
 
+pytestmark = pytest.mark.core
+
 TABLE = "CREATE TABLE items (id bigint PRIMARY KEY, n bigint CHECK (n >= 0), note varchar(99))"
 LOG = "INSERT INTO writes VALUES (new.id)"
 TRIGGERS = {

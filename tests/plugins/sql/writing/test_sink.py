@@ -22,6 +22,8 @@ from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
 
 __all__ = ["base", "mysql", "postgres"]
 
+pytestmark = pytest.mark.core
+
 R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
 KEYED: dict[str, Any] = {"mode": "upsert", "key": ("id",)}
 

@@ -28,6 +28,8 @@ from tests.plugins.databases import Session, open_session, query_file, shared
 
 __all__ = ["shared"]
 
+pytestmark = pytest.mark.core
+
 TABLES = [f"t{number}" for number in range(7)]
 NOTES = [None, "", "'\\\"\n\t", "é😀", "NULL", "\\N", "$1; --"]
 

@@ -19,6 +19,8 @@ from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, registry
 from tests.plugins.databases import ScratchDatabase, query_file
 
+pytestmark = pytest.mark.core
+
 SERVERS = ["postgresql", "mysql8", "mariadb", "sqlite"]
 MODES: dict[str, dict[str, Any]] = {
     "upsert": {"mode": "upsert", "key": ["id"]},
