@@ -216,7 +216,7 @@ class MemoryLimits:
     """This node's memory limits, in bytes. `worker_limit`: the limit for each single worker. A limit of the kind "node"
     covers all workers.
 
-    `used`, `largest`: what each scope and the largest worker used at the last check.
+    `used`, `largest`, `total`: what each scope, the largest worker and all workers used at the last check.
     """
 
     def __init__(self, worker_limit: int | None = None) -> None:
@@ -224,6 +224,7 @@ class MemoryLimits:
         self.limits: Mapping[MemoryScope, int] = {}
         self.used: dict[MemoryScope, int] = {}
         self.largest = 0
+        self.total = 0
 
     def find_scopes(self, job: Job, spec: TaskSpec) -> Scopes:
         """Return those scopes of the job that have a memory limit."""
@@ -244,6 +245,7 @@ class MemoryLimits:
         """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest = max(sizes.values(), default=0)
+        self.total = sum(sizes.values())
         self.used = {}
         for index, size in list(sizes.items()):
             if self.worker_limit is not None and size > self.worker_limit:

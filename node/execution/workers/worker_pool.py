@@ -181,7 +181,7 @@ class WorkerPool:
         """
         elapsed = max(0.0, min(MAX_STEP, now - (self._last_tick or now)))
         self._last_tick = now
-        if not self._workers:
+        if not (self._workers or self._memory.total):
             return
         for worker in self.list_live_workers():
             worker.check_health(elapsed)

@@ -88,7 +88,7 @@ class ClusterOverview:
         tasks, records = self._measure_rates()
         return {
             "cpu": round(self._process.cpu_percent() / 100, 3),
-            "rss": float(self._process.memory_info().rss),
+            "rss": float(self._process.memory_info().rss + self._host.memory.total),
             "running": float(self.core.executor.running_count),
             "queued": float(sum(len(g.pending) for gs in self.core.scheduler.bulk.values() for g in gs)),
             "tasks_per_s": tasks,
