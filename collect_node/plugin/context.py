@@ -255,6 +255,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         max_download: The most bytes that the plugin may copy from one response into a temporary file.
         permit: Set for the source of a task with a `rate_key`. Send each request inside `async with context.permit()`
             to respect the target's concurrency limit. The permit also takes from `budget`.
+        concurrency: For the source of a task with `limits.concurrency`: this shard's share of it. A source that sends
+            several requests at once should send at most this many.
         shared: Objects that outlive the job, such as connection pools. All jobs of one tenant in one worker process
             share this dict. Make a key of your own class and of all options that the object depends on, including
             secrets. The process may end without notice.
@@ -307,6 +309,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     secrets: SecretHosts = {}
     max_download: int = MAX_DOWNLOAD
     permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
+    concurrency: int | None = None
     shared: dict[Hashable, Any] | None = None
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice

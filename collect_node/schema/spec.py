@@ -133,7 +133,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         ),
     ] = None
     concurrency: Annotated[
-        Count | None, about("Shards that run at once. By default all of them; with a `rate`, 8.", 4)
+        Count | None,
+        about(
+            "Shards that run at once. By default all of them; with a `rate`, 8. "
+            "For the source `http` with a `parent`, also the requests at once of all shards together.",
+            4,
+        ),
     ] = None
     shards: Annotated[
         Count | None,

@@ -5,6 +5,8 @@ import contextlib
 import ipaddress
 import socket
 import ssl
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from typing import Any
 
 import aiohttp
@@ -23,6 +25,8 @@ READ_TIMEOUT = 600.0
 """Seconds that a server may stay silent, for requests that set no timeout of their own."""
 MAX_HEADER_BYTES = 64 << 10
 """Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
+
+_request_timer: ContextVar[asyncio.Timeout | None] = ContextVar("request_timer", default=None)
 
 
 class FilteringResolver(AbstractResolver):
@@ -67,6 +71,17 @@ class RoutedConnector(aiohttp.TCPConnector):
             raise build_plain_scheme_error("http")
         return self._route_context
 
+    async def _wait_for_available_connection(self, *given: Any, **named: Any) -> None:
+        """Stop the timer of `open_response` meanwhile, because the server has not been asked yet."""
+        timer = _request_timer.get()
+        if timer is None or timer.expired() or (deadline := timer.when()) is None:
+            await super()._wait_for_available_connection(*given, **named)
+            return
+        seconds_left = deadline - self._loop.time()
+        timer.reschedule(None)
+        await super()._wait_for_available_connection(*given, **named)
+        timer.reschedule(self._loop.time() + seconds_left)
+
     async def _create_direct_connection(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
         if self._route.tunnel is None or not self.is_routed(req.url):
             return await super()._create_direct_connection(req, *given, **named)
@@ -78,10 +93,11 @@ class RoutedConnector(aiohttp.TCPConnector):
         )
 
 
-def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.ClientSession:
+def open_session(rules: NetworkRules, connections_per_host: int, *, connections: int = 0) -> aiohttp.ClientSession:
     """Open a session that connects to allowed addresses only.
 
     The resolver checks host names. URLs with a literal IP address bypass it, so each socket is checked as well.
+    `connections`: the limit for all hosts together; 0: none.
     """
 
     def create_socket(info: tuple[Any, ...]) -> socket.socket:
@@ -111,7 +127,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         ssl=True if rules.ca_file is None else _create_tls_context(rules.ca_file),
         resolver=FilteringResolver(rules),
         socket_factory=create_socket,
-        limit=256,
+        limit=connections,
         limit_per_host=connections_per_host,
     )
     return aiohttp.ClientSession(
@@ -121,9 +137,35 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         max_line_size=MAX_HEADER_BYTES,
         max_field_size=MAX_HEADER_BYTES,
         cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT),
         headers={"User-Agent": "collect-node"},
     )
+
+
+@contextlib.asynccontextmanager
+async def open_response(
+    session: aiohttp.ClientSession, method: str, url: URL, *, seconds: float, is_large: bool = False, **options: Any
+) -> AsyncIterator[aiohttp.ClientResponse]:
+    """Send a request and yield its response, which may be a redirect. `options`: those of `session.request`.
+
+    Raises TimeoutError unless the whole response arrives within `seconds`. The wait for a free connection does not
+    count, as it would in aiohttp's total timeout. `is_large`: the limit applies to each part of the response instead.
+    """
+
+    def stop_timer() -> None:
+        with contextlib.suppress(RuntimeError):  # it has expired, or the caller has left
+            timer.reschedule(None)
+
+    limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else aiohttp.ClientTimeout()
+    async with asyncio.timeout(None if is_large else seconds) as timer:
+        token = _request_timer.set(timer)
+        try:
+            response = await session.request(method, url, allow_redirects=False, timeout=limits, **options)
+        finally:
+            _request_timer.reset(token)
+        async with response:
+            response.content.on_eof(stop_timer)
+            yield response
 
 
 async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:
@@ -131,7 +173,7 @@ async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:
     assert session.connector is not None
     request = aiohttp.ClientRequest("GET", url, loop=asyncio.get_running_loop())
     with contextlib.suppress(aiohttp.ClientError, OSError):
-        (await session.connector.connect(request, [], session.timeout)).release()
+        (await session.connector.connect(request, [], aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT))).release()
 
 
 def _create_tls_context(ca_file: str) -> ssl.SSLContext:

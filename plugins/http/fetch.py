@@ -182,15 +182,10 @@ async def _send_single_request(
     session: "aiohttp.ClientSession", request: HttpRequest
 ) -> HttpResponse | tuple[int, URL]:
     """Return the response, or (status, target) of a redirect."""
-    import aiohttp
+    from plugins.http.connector import open_response
 
-    async with session.request(
-        request.method,
-        request.url,
-        headers=request.headers,
-        allow_redirects=False,
-        timeout=aiohttp.ClientTimeout(total=request.timeout),
-        **_encode_body(request),
+    async with open_response(
+        session, request.method, request.url, seconds=request.timeout, headers=request.headers, **_encode_body(request)
     ) as response:
         location = response.headers.get("Location")
         if request.follow and response.status in REDIRECT_STATUSES and location is not None:

@@ -9,18 +9,19 @@ is none).
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectError, Dropped, Permanent
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.paging import PageState
 from plugins.http.selector import Selector
+from plugins.http.session import MAX_CONNECTIONS
 from plugins.http.template import TemplateValues
 
 NOT_FOUND_CODES = frozenset({"http-404", "http-410"})
-PREFETCH_PARENTS = 4
-"""The number of parents whose first page is prefetched. More would strain small APIs."""
+DEFAULT_CONCURRENCY = 5
+"""Parents of a level that are read at once, unless the task sets `limits.concurrency`. More would strain small APIs."""
 
 Parent = tuple[dict[str, Any] | None, PageState | None, PageState]
 
@@ -37,8 +38,17 @@ class PageStep(NamedTuple):
 class NestedEndpoints:
     """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
-    def __init__(self, levels: Sequence[EndpointReader], extra_names: Iterable[str]) -> None:
-        """`extra_names`: the placeholders of parents that the caller needs besides those in the requests."""
+    def __init__(
+        self, levels: Sequence[EndpointReader], extra_names: Iterable[str], *, concurrency: int | None
+    ) -> None:
+        """`extra_names`: the placeholders of parents that the caller needs besides those in the requests.
+
+        `concurrency`: the most requests at once, on all levels together.
+        """
+        self._prefetched_parents = min(concurrency or DEFAULT_CONCURRENCY, MAX_CONNECTIONS) - 1
+        self._request_slots: AbstractAsyncContextManager[None] = (
+            asyncio.Semaphore(concurrency) if concurrency else nullcontext()
+        )
         self._levels = levels
         self._needs: list[set[str]] = [set() for _ in levels]
         """The placeholders that each level takes from its parent."""
@@ -88,7 +98,7 @@ class NestedEndpoints:
 
         If a parent's request is not idempotent, its position must be stored first, so nothing is prefetched.
         """
-        ahead = PREFETCH_PARENTS if self._levels[depth - 1].repeatable else 0
+        ahead = self._prefetched_parents if self._levels[depth - 1].repeatable else 0
         waiting: deque[tuple[Parent, asyncio.Task[ApiPage] | None]] = deque()
         fault: CollectError | None = None
         try:
@@ -135,7 +145,8 @@ class NestedEndpoints:
 
     async def _read_page(self, depth: int, state: PageState, values: TemplateValues) -> ApiPage:
         try:
-            return await self._levels[depth].read_page(state, values)
+            async with self._request_slots:
+                return await self._levels[depth].read_page(state, values)
         except Permanent as error:
             if depth == 0 or state or error.code not in NOT_FOUND_CODES:
                 raise

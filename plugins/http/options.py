@@ -164,7 +164,7 @@ class HttpOptions(Endpoint, kw_only=True):
         ),
     ] = None
     stream: Annotated[str, about("A label for the records.", "issues")] = ""
-    timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
+    timeout: Annotated[float, about("Seconds for one request, without its wait for a free connection.", 60)] = 30.0
     max_bytes: Annotated[int, about("The maximum size of a response, unpacked.", 1_000_000)] = 16 << 20
 
     def __post_init__(self) -> None:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 MAX_REDIRECTS = 5
 """Redirects followed for each request. A session cannot store this limit, so plugins apply it."""
 
+MAX_CONNECTIONS = 256
 CONNECTIONS_PER_HOST = 16
 OVERLOAD_STATUSES = frozenset({408, 429, 502, 503, 504})
 
@@ -37,7 +38,7 @@ class SessionPool:
         if per_host not in self._sessions:
             from plugins.http.connector import open_session
 
-            self._sessions[per_host] = open_session(self._rules, per_host)
+            self._sessions[per_host] = open_session(self._rules, per_host, connections=MAX_CONNECTIONS)
         return self._sessions[per_host]
 
     async def close(self) -> None:

@@ -85,7 +85,9 @@ class HttpSource(Source[HttpOptions], ReadsParents):
         for endpoint in self.options.endpoints:
             home = parse_origin(endpoint.url) or home
             levels.append(EndpointReader(endpoint, self.options, client, home))
-        self._levels = NestedEndpoints(levels, find_placeholders(self.options.add_fields))
+        self._levels = NestedEndpoints(
+            levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency
+        )
         self._host = None if home is None else home.host
 
     async def warm_up(self) -> None:

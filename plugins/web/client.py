@@ -120,8 +120,6 @@ class SiteClient:
         self.context = context
         self._session = require_session(context)
         self.options: CrawlOptions = context.options
-        self._timeout = aiohttp.ClientTimeout(total=self.options.timeout)
-        self._part_timeout = aiohttp.ClientTimeout(sock_connect=self.options.timeout, sock_read=self.options.timeout)
         self.trusted = set(map(get_origin, seeds))
         self._servers: defaultdict[str, _Server] = defaultdict(lambda: _Server(self.options))
         self.echoes = EchoFilter(context)
@@ -205,6 +203,8 @@ class SiteClient:
     async def _send_if_allowed(
         self, server: _Server, request: SiteRequest, read: ReadResponse[Result], *, is_large: bool
     ) -> Result:
+        from plugins.http.connector import open_response
+
         if not server.rules_loaded:
             await self._load_robots_rules(server, get_origin(request.url))
         robots = server.robots if request.obeys_robots else None
@@ -215,9 +215,9 @@ class SiteClient:
             built = self._build_request(request)
             cookies = self.cookies
             with translate_http_errors(built):
-                async with self._session.request(
-                    built.method, built.url, headers=built.headers, data=request.body, allow_redirects=False,
-                    timeout=self._part_timeout if is_large else self._timeout, auto_decompress=not request.is_raw,
+                async with open_response(
+                    self._session, built.method, built.url, seconds=self.options.timeout, is_large=is_large,
+                    headers=built.headers, data=request.body, auto_decompress=not request.is_raw,
                 ) as response:  # fmt: skip
                     report_status(response.status)
                     if "Set-Cookie" in response.headers and not request.is_anonymous:

@@ -240,7 +240,8 @@ def build_task(
         sink |= (
             {"hash": ":".join([label, *(f"{{{key}}}" for key in sink["key"])])} if "key" in sink else {"list": label}
         )
-    if sink["plugin"] == CALLER and isinstance(limits := task.setdefault("limits", {}), dict):
+    is_one_api_shard = source["plugin"] == "http" and "range" not in task  # a limit would slow its requests
+    if sink["plugin"] == CALLER and not is_one_api_shard and isinstance(limits := task.setdefault("limits", {}), dict):
         limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")

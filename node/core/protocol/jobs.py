@@ -18,6 +18,8 @@ from state.facts import BoundNames, Drops, Fields, SinkWrites, StageTimes, Strea
 
 AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Job.passed`."""
+CONCURRENCY_HINT = "concurrency"
+"""In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog",

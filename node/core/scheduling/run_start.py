@@ -9,7 +9,7 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
-from node.core.protocol.jobs import PRIVATE_MESH_ID, Job, hash_position
+from node.core.protocol.jobs import CONCURRENCY_HINT, PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (
@@ -305,6 +305,9 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     if run.loaded is not None:
         return _build_steps_job(task, run, run.loaded, mesh_id)
     job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id)
+    if limit := task.effective.limits.concurrency:
+        share = max(1, limit // max(1, run.shards.open_count))  # the count only falls, so a share stays valid
+        job = structs.replace(job, hints={**job.hints, CONCURRENCY_HINT: share})
     if run.stream_runs is not None:
         narrow = functools.partial(_build_stream_job, task, run, run.stream_runs, mesh_id=mesh_id)
         if not (related := run.stream_runs.list_related_shards(shard)):

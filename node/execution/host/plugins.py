@@ -54,7 +54,7 @@ from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
+from node.core.protocol.jobs import CONCURRENCY_HINT, DeadLetter, Job, JobCounts, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
@@ -96,6 +96,7 @@ from node.spec.streams import (
 )
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.credentials.renewal import Renewable
+from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.net import NetworkRules
 from plugins.option_decoding import (
     HOST_REMEDY,
@@ -371,6 +372,8 @@ class JobPlugins:
         plugin_class = self._host.registry.get_source(self.source)
         context = self._build_context(plugin_class, self.spec.source, _RESERVED_KEYS, self.budget)
         limits = self.spec.limits
+        if limits.concurrency or CONCURRENCY_HINT in self.job.hints:
+            context = self._add_concurrency(context)
         ask = self._host.ask
         if limits.rate_key and ask is not None:
             shared = SharedRate(ask, qualify_rate_key(self.job.tenant, limits.rate_key), self.budget, limits.rate)
@@ -379,6 +382,16 @@ class JobPlugins:
             http = functools.partial(get_session, per_host=0) if get_session else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
+
+    def _add_concurrency(self, context: PluginContext) -> PluginContext:
+        """Give a source its share of `limits.concurrency`, and enough connections. A bulk task has no hint."""
+        limit = self.spec.limits.concurrency or 1
+        share: int = self.job.hints.get(CONCURRENCY_HINT, limit if self.key.kind == "solo" else 1)
+        per_host = min(max(limit, share), MAX_CONNECTIONS)
+        http: Callable[..., Any] | None = context.http
+        if http is not None and per_host > CONNECTIONS_PER_HOST:
+            http = functools.partial(http, per_host=per_host)
+        return msgspec.structs.replace(context, concurrency=share, http=http)
 
     def get_sink_traits(self, index: int) -> SinkTraits:
         return self.registry.get_sink_traits(self.spec.sink[index])

@@ -1,0 +1,83 @@
+"""How many requests a server sees at once, and what happens to those that must wait."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from aiohttp import web
+from yarl import URL
+
+from collect_node import AsyncClient
+from collect_node.plugin import Retryable
+from plugins.http.fetch import HttpRequest, fetch_response
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.plugins.http_server import serve_api
+from tests.waiting import NEVER, wait_until
+
+
+async def test_the_timeout_runs_only_once_a_connection_is_free() -> None:
+    async def answer(_: web.Request) -> web.Response:
+        await asyncio.sleep(NEVER)
+        return web.Response()
+
+    async with serve_api() as api:
+        api.handler = answer
+        session = api.pool.get_session(per_host=1)
+
+        async def fetch(seconds: float) -> None:
+            request = HttpRequest(method="GET", url=URL(api.build_url()), headers={}, timeout=seconds)
+            await fetch_response(session, request, {})
+
+        holder = asyncio.create_task(fetch(NEVER))
+        await wait_until(lambda: api.requests)
+        waiter = asyncio.create_task(fetch(0.1))
+        await asyncio.wait([waiter], timeout=0.3)
+        assert not waiter.done()
+        holder.cancel()
+        with pytest.raises(Retryable, match="no answer within"):
+            await waiter
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("node"), settings={"network.allow": "127.0.0.0/8"})) as running:
+        running.run(wait_until_ready(running.app))
+        yield running
+
+
+@pytest.mark.parametrize(("limit", "shards"), [(None, 1), (1, 1), (20, 1), (6, 3), (2, 3)])
+async def test_detail_pages_follow_the_limit_of_the_task(node: RunningNode, limit: int | None, shards: int) -> None:
+    expected = limit or 5
+    is_full = asyncio.Event()
+    open_counts = [0]
+
+    async def answer(request: web.Request) -> web.Response:
+        if request.path == "/items":
+            return web.json_response([{"id": number} for number in range(24)])
+        open_counts.append(open_counts[-1] + 1)
+        if open_counts[-1] == expected:
+            is_full.set()
+        await is_full.wait()
+        await asyncio.sleep(0.01)
+        open_counts.append(open_counts[-1] - 1)
+        return web.json_response({"n": 1})
+
+    async with serve_api() as api, AsyncClient([node.url]) as client:
+        api.handler = answer
+        spec: dict[str, Any] = {
+            "source": {
+                "plugin": "http",
+                "url": api.build_url("/items/{parent.id}"),
+                "parent": {"url": api.build_url()},
+            },
+            "sink": {"plugin": "discard"},
+            "limits": {"concurrency": limit} if limit else {},
+        }
+        if shards > 1:
+            spec |= {"mode": "range", "range": {"field": "n", "from": 0, "to": shards, "step": 1}}
+        task = await wait_for_task(client, (await client.submit_task(spec)).id)
+    assert task.state == "succeeded"
+    assert max(open_counts) == expected
+    assert len(api.requests) == 25 * shards
