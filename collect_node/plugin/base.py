@@ -537,14 +537,17 @@ class Transform(Plugin[OptionsT]):
         tracks_origins: If the given batch has `origins`, `apply` returns new ones: for each record of the result, the
             index of the given record that it was made of. The node needs them to follow updates and deletes. Without
             this attribute, it calls `apply` once for each changed row.
-        runs_in_thread: Set it in `initialize` if `apply` may compute for long without the interpreter lock. The node
-            then calls it in a thread, so that other tasks go on. Otherwise it is called in the event loop.
+        runs_in_thread: Set it in `initialize` if `apply` may wait, or compute for long without the interpreter lock.
+            The node then calls it in a thread, so that other tasks go on. Otherwise it is called in the event loop.
+        is_cancelled: The node sets it if the job ends while `apply` runs in a thread. `apply` may then raise any
+            exception, to save work.
 
     """
 
     new_fields: dict[str, list[str]] = {}
     tracks_origins: ClassVar[bool] = False
     runs_in_thread: bool = False
+    is_cancelled: bool = False
 
     @abstractmethod
     def apply(self, batch: Batch) -> Batch:

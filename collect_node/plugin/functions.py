@@ -16,7 +16,7 @@ import socket
 import sysconfig
 import traceback
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Literal
@@ -171,7 +171,7 @@ class LocalFunction:
             return "row"
         return "table" if match[1] == "Table" else "record batch"
 
-    def call_with_rows(self, rows: Sequence[Record]) -> list[list[Record] | Fault]:
+    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | Fault]:
         """Return what becomes of each row. The list ends at a fatal fault. The given rows stay as they are."""
         outcomes: list[list[Record] | Fault] = []
         for row in rows:

@@ -9,10 +9,11 @@
     hash_texts  the text that is hashed for a value, which is the same from every source
     columns     the same steps on Arrow columns
 
-    python         calls a function of the user
-    function_code  finds, fingerprints and loads that function
-    exact_values   the rows for that function and for transform plugins, and the types of their results
-    arrow_batches  the same for a function that takes Arrow batches
+    python            calls a function of the user
+    function_code     finds, fingerprints and loads that function
+    function_threads  runs it outside the event loop
+    exact_values      the rows for that function and for transform plugins, and the types of their results
+    arrow_batches     the same for a function that takes Arrow batches
 
 Apart from the user's code, everything is pure: the same records give the same result, on each node and after a crash.
 """

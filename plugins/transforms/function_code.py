@@ -13,7 +13,8 @@ import importlib.abc
 import importlib.util
 import re
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Hashable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -29,8 +30,10 @@ of its socket, and ends with its digest."""
 REFERENCE = re.compile(r"([^\0#]+\.py|(?!\d)\w+(\.\w+)*):(?!\d)\w+")
 REFERENCE_FORMS = '"path/file.py:name" or "module:name"'
 
-_modules: dict[tuple[Path, str], ModuleType] = {}
-"""The modules that this process has loaded, by file and digest."""
+_modules: dict[tuple[Path, str, int], ModuleType] = {}
+"""The modules that this process has loaded, by file, digest and thread."""
+_import_lock = threading.Lock()
+"""Loading a module changes `sys.path` and `sys.modules`, which all threads share."""
 _imported_names: set[str] = set()
 """The names in `sys.modules` that belong to the projects of these modules."""
 _own_folders: list[str] = []
@@ -95,13 +98,23 @@ class FunctionCode:
         is_library = str(self._root) in LIBRARY_FOLDERS and name.partition(".")[0] != self._module.partition(".")[0]
         return None if is_library else _find_file(self._root, name)
 
+    def choose_thread(self, references: Iterable[str]) -> Hashable:
+        """Return the key of the thread that loads and calls the function. `references`: all functions of the task.
+
+        Those of one module share its global variables, and thus a thread. A task with other functions of the module
+        gets its own thread and its own copy, unless the module is a library, which may not survive a second import.
+        """
+        siblings = frozenset(reference for reference in references if reference.rpartition(":")[0] == self._module)
+        return self._file, self.digest, None if str(self._root) in LIBRARY_FOLDERS else siblings
+
     def load_function(self) -> Any:
-        """Run the module, unless this process has run the same code before. Returns the object with the name."""
-        key = (self._file, self.digest)
+        """Run the module, unless this thread has run the same code before. Returns the object with the name."""
+        key = (self._file, self.digest, threading.get_ident())
         if key not in _modules:
-            for module in sorted(self._imports.union(self._sources)):
-                _refuse_name_clash(module, self._root)
-            _modules[key] = self._run_module()
+            with _import_lock:
+                for module in sorted(self._imports.union(self._sources)):
+                    _refuse_name_clash(module, self._root)
+                _modules[key] = self._run_module()
         members = vars(_modules[key])
         if self._name not in members:
             near = find_nearest_name(self._name, [name for name, member in members.items() if callable(member)])
@@ -119,7 +132,7 @@ class FunctionCode:
         try:
             if not self._is_file:
                 return importlib.import_module(self._module)
-            module = ModuleType(f"_collect_function_{self.digest}")
+            module = ModuleType(f"_collect_function_{self.digest}_{len(_modules)}")
             module.__file__ = str(self._file)
             sys.modules[module.__name__] = module  # dataclasses look their module up
             _DigestedFileLoader(*self._sources[""]).exec_module(module)

@@ -8,8 +8,10 @@ Key. The transform promises that the primary key survives, and checks that on ev
 or repeats it, a task that upserts by this key stops. Any other task goes on without a primary key.
 """
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+import asyncio
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -38,9 +40,12 @@ from collect_node.plugin.functions import (
 )
 from collect_node.plugin.options import InvalidOption, about
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, FunctionCode
+from plugins.transforms.function_threads import submit_call, take_turn
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+T = TypeVar("T")
 
 _OWN_KEY = "set key (--key in `collect copy`) to the fields that identify a row afterwards"
 
@@ -78,7 +83,7 @@ class CallerFunction:
         description: tuple[str, InputKind, bool] = self._send_request(None)
         self.name, self.takes, self.is_generator = description
 
-    def call_with_rows(self, rows: Sequence[Record]) -> list[list[Record] | Fault]:
+    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | Fault]:
         return list(self._send_request(list(rows)))
 
     def call_with_table(self, table: "pa.Table") -> "pa.Table | Fault | None":
@@ -101,6 +106,7 @@ class PythonTransform(Transform[PythonOptions]):
     defining_options = frozenset({"function", "digest"})
     operational_options = frozenset({"masks"})
     tracks_origins = True
+    runs_in_thread = True
 
     @staticmethod
     def trace_key(_options: PythonOptions, _stream: str, field: str, _: Type, /) -> str:
@@ -113,7 +119,8 @@ class PythonTransform(Transform[PythonOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         try:
-            self._function = self._load_function()
+            self._thread_key, load = self._find_function()
+            self._function = await asyncio.wrap_future(submit_call(self._thread_key, load))
         except InvalidFunction as error:
             raise Permanent(str(error), code="function") from None
         self._has_lost_key = self._function.is_generator and not context.needs_source_key
@@ -121,20 +128,37 @@ class PythonTransform(Transform[PythonOptions]):
             self.typed = True  # type: ignore[misc]  # it depends on the function
             self.tracks_origins = False  # type: ignore[misc]
 
-    def _load_function(self) -> LocalFunction | CallerFunction:
+    def _find_function(self) -> tuple[Hashable, Callable[[], LocalFunction | CallerFunction]]:
+        """Return the key of the function's thread, and the call that loads the function there."""
         reference = self.options.function
         if (folder := self.context.functions.get(reference)) is None:
             remedy = "add it to [exec] functions in node.toml, and restart the node"
             raise Retryable(f"this node does not allow the function {reference!r}; {remedy}", code="permission")
         if reference.startswith(CALLER):
-            return CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
+            return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
         code = FunctionCode(reference, folder)
         if code.digest != self.options.digest:
             raise InvalidFunction(
                 f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
                 "it: repeat `collect copy`, or on a mesh run `collect task apply FILE`"
             )
-        return LocalFunction(code.load_function())
+        return code.choose_thread(self.context.functions), lambda: LocalFunction(code.load_function())
+
+    def _call_in_thread(self, call: Callable[[], T]) -> T:
+        def call_unless_cancelled() -> T:
+            if self.is_cancelled:
+                raise CancelledError
+            return call()
+
+        return submit_call(self._thread_key, call_unless_cancelled).result()
+
+    def _iter_outcomes(self, records: Sequence[Record]) -> Iterator[list[Record] | Fault]:
+        rows = iter(records)
+        remaining = len(records)
+        while remaining:
+            outcomes = self._call_in_thread(lambda: self._function.call_with_rows(take_turn(rows)))
+            remaining -= len(outcomes)
+            yield from outcomes
 
     def apply(self, batch: Batch) -> Batch:
         result = self._apply_to_rows(batch) if self._function.takes == "row" else self._apply_to_table(batch)
@@ -144,7 +168,7 @@ class PythonTransform(Transform[PythonOptions]):
         records: list[Record] = []
         origins: list[int] = []
         rejected = []
-        for index, outcome in enumerate(self._function.call_with_rows(batch.records)):
+        for index, outcome in enumerate(self._iter_outcomes(batch.records)):
             if not isinstance(outcome, Fault):
                 self._check_row_key(batch.schema.key, batch.records[index], outcome)
                 records += outcome
@@ -181,7 +205,9 @@ class PythonTransform(Transform[PythonOptions]):
         from plugins.transforms.arrow_batches import ArrowBatch
 
         given = ArrowBatch(batch)
-        table = self._function.call_with_table(given.table) if given.table.num_columns else None
+        table = None
+        if given.table.num_columns:
+            table = self._call_in_thread(lambda: self._function.call_with_table(given.table))
         if isinstance(table, Fault) and given.table.num_rows:
             raise Permanent(self._describe_fault(table), code="function")
         if table is None or isinstance(table, Fault):  # a function need not expect an empty batch

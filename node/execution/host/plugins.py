@@ -518,8 +518,10 @@ class JobPlugins:
         began = datetime.fromtimestamp(self.job.load_ms / 1000 or self._host.clock(), UTC)
         later = [bind_transform(self.registry, step) for step in self.spec.transform[index:]]
         task_key, needs_source_key = self._find_upsert_key(stream or self.stream_name)
+        named = [step.get("function") for step in self.spec.transform]
         context = msgspec.structs.replace(
             context,
+            functions={name: folder for name, folder in context.functions.items() if name in named},
             known_fields=job.known,
             run=job.sink_run,
             load_time=began,

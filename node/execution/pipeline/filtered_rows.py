@@ -97,7 +97,7 @@ class FilteredRows:
             return result, None
         if is_complete or not drops_rows:
             return result, None
-        gone = self._find_gone_rows(batch, keys, stored, may_repeat=not has_key, has_rejected=bool(rejected))
+        gone = await self._find_gone_rows(batch, keys, stored, may_repeat=not has_key, has_rejected=bool(rejected))
         if self._starts_empty:
             gone = {identity: index for identity, index in gone.items() if identity in self._passed}
         elif has_key:
@@ -199,7 +199,7 @@ class FilteredRows:
                     names.add(plugin.source_field(options, name))
         return names | {*batch.schema.key}
 
-    def _find_gone_rows(
+    async def _find_gone_rows(
         self, batch: Batch, keys: Batch, stored: set[Identity], *, may_repeat: bool, has_rejected: bool
     ) -> dict[Identity, int]:
         """Return the keys whose latest records were dropped, each with its index in `keys`."""
@@ -219,7 +219,9 @@ class FilteredRows:
         unclear = [identity for identity in gone if has_rejected or identity in stored]
         if unclear:
             records = take_records(batch.records, [origins[gone[identity]] for identity in unclear])
-            again = self._transforms.apply_traced(replace(batch, records=records), DeadLetters("", secrets=set()))
+            again = await self._transforms.run_steps(
+                lambda: self._transforms.apply_traced(replace(batch, records=records), DeadLetters("", secrets=set()))
+            )
             for number in {*(again.batch.origins or ()), *again.rejected}:
                 del gone[unclear[number]]
         return gone

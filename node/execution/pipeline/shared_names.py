@@ -174,7 +174,7 @@ class _NameSearch:
         job = replace(self._plugins.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
         transforms = ShardTransforms(self._plugins.derive_plugins(job))
         await transforms.open()
-        *received, result = transforms.list_step_fields(sample)
+        *received, result = await transforms.list_step_fields(sample)
         return {**dict(enumerate(received)), SINK: result}
 
     async def _read_sample(self, table: str) -> Batch | None:
@@ -232,7 +232,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
     async with contextlib.aclosing(_iter_samples(plugins, stream, shards, schema)) as samples:
         async for sample in samples:
             has_records = has_records or bool(sample.records)
-            fields = transforms.list_step_fields(sample)
+            fields = await transforms.list_step_fields(sample)
             for use in [*missing]:
                 missing[use].update(fields[use.step])
                 if has_match(use, missing[use]):

@@ -1,4 +1,4 @@
-"""Keeps the event loop free while a transform computes for long, so that the other jobs of a worker go on."""
+"""Keeps the event loop free while a transform waits or computes, so that the other jobs of a worker go on."""
 
 import asyncio
 import concurrent.futures
@@ -42,7 +42,7 @@ class TransformThread:
         return result
 
     def call_on_loop(self, step: Callable[[], T]) -> T:
-        """From the thread, call a step that need not be thread-safe, such as a function of the user."""
+        """From the thread, call a step that need not be thread-safe, such as a transform of another package."""
 
         async def call() -> T:
             self._require_job()

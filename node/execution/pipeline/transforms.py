@@ -1,5 +1,6 @@
 """Sends the batches of a shard through the transforms of its task."""
 
+import asyncio
 import functools
 from collections.abc import Callable
 from typing import TypeVar
@@ -72,7 +73,12 @@ class ShardTransforms:
         if not any(transform.runs_in_thread for transform in self._transforms):
             return work()
         self._thread = TransformThread()
-        return await self._thread.run(work)
+        try:
+            return await self._thread.run(work)
+        except asyncio.CancelledError:
+            for transform in self._transforms:
+                transform.is_cancelled = True
+            raise
 
     def _call_transform(self, transform: Transform, step: Callable[[], T]) -> T:
         """Call a method of a transform where that expects it: in the thread, or in the event loop."""
@@ -123,8 +129,11 @@ class ShardTransforms:
             )
         return msgspec.structs.replace(result, schema=Schema(fields, key))
 
-    def list_step_fields(self, batch: Batch) -> list[list[str]]:
+    async def list_step_fields(self, batch: Batch) -> list[list[str]]:
         """List the fields that each transform gets from this batch, and at last those of the result."""
+        return await self.run_steps(lambda: self._trace_step_fields(batch))
+
+    def _trace_step_fields(self, batch: Batch) -> list[list[str]]:
         fields = []
         for index, transform in enumerate(self._transforms):
             fields.append(transform.list_received_fields(batch))

@@ -2,7 +2,8 @@
 
 The event loop of a worker sends a heartbeat several times a second. A job that waits for a slow server, or works in a
 thread, does not interrupt the heartbeat, however long it takes. Code that blocks the event loop does, and so does C
-code that holds the interpreter lock, such as a regular expression that backtracks.
+code that holds the interpreter lock, such as a regular expression that backtracks. The Python functions of users run in
+threads, so the heartbeat names their calls in progress, and each call has a time limit.
 
 Wall time cannot tell a hang from a host that was suspended or is overloaded. The watchdog therefore counts only the
 time that the node has observed itself, and while a worker is silent it counts the CPU time that the worker was given.
@@ -92,6 +93,7 @@ class Watchdog:
         self._silent = self._spinning = self._blocked = self._frozen = self._busy = self._strain = 0.0
         self._committing: Collection[JobKey] = ()
         self._time_left: dict[JobKey, float] = {}
+        self._call_seconds: dict[int, float] = {}
         self.stops: dict[JobKey, _StopRequest] = {}
         """The jobs that were told to stop and have not ended."""
 
@@ -100,13 +102,19 @@ class Watchdog:
         return self._silent < UNRESPONSIVE_AFTER
 
     @property
+    def may_hang(self) -> bool:
+        """Whether the event loop or a call of a Python function has been busy for a while."""
+        return max([self._silent, *self._call_seconds.values()]) >= UNRESPONSIVE_AFTER
+
+    @property
     def is_strained(self) -> bool:
         return self._strain > 0
 
-    def record_heartbeat(self, committing: Collection[JobKey]) -> None:
+    def record_heartbeat(self, committing: Collection[JobKey], calls: Iterable[int]) -> None:
         """Record a sign of life. `committing`: the jobs that must stop, but are still saving their work."""
         self._silent = self._spinning = self._blocked = 0.0
         self._committing = committing
+        self._call_seconds = {call: self._call_seconds.get(call, 0.0) for call in calls}
 
     def limit_job(self, key: JobKey, seconds: float) -> None:
         """Treat it as a hang if the job has not ended after this time."""
@@ -141,6 +149,13 @@ class Watchdog:
         for key, stop in self.stops.items():
             stop.waited += elapsed
             stop.ignored += 0.0 if self.responsive and key in self._committing else elapsed
+        for call in self._call_seconds:
+            self._call_seconds[call] += elapsed
+        return self._find_kill_reason()
+
+    def _find_kill_reason(self) -> KillReason | None:
+        if any(seconds >= HANG_BLOCKED for seconds in self._call_seconds.values()):
+            return KillReason(f"it hung: a Python function did not return within {HANG_BLOCKED:g} s", "hang")
         if self._spinning >= HANG_CPU:
             return KillReason(f"it hung: it computed for {HANG_CPU:g} s without responding", "hang")
         if self._blocked >= HANG_BLOCKED:

@@ -53,6 +53,7 @@ from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
+from plugins.transforms.function_threads import running_calls
 from state.storage.cipher import Cipher
 
 TICK_INTERVAL = 0.25
@@ -174,7 +175,8 @@ class NodeConnection(asyncio.Protocol):
         now = time.monotonic()
         for job_run in list(self._job_runs.values()):
             job_run.on_tick(now)
-        self._send(Heartbeat([key for key, run in self._job_runs.items() if run.control.committing]))
+        committing = [key for key, run in self._job_runs.items() if run.control.committing]
+        self._send(Heartbeat(committing, tuple(running_calls)))
         self._send_plugin_counts()
         asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 

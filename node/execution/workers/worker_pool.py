@@ -390,7 +390,7 @@ class WorkerPool:
     def _count_down_probation(self, worker: Worker, elapsed: float) -> None:
         if worker.reserved_for and worker.ready:
             worker.probation -= elapsed
-            if worker.probation <= 0 and worker.watchdog.responsive:
+            if worker.probation <= 0 and not worker.watchdog.may_hang:
                 self.suspects.end_probation(worker.reserved_for)
                 worker.turn_began = _get_loop_time()
                 worker.reserved_for = ""

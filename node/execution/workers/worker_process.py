@@ -220,8 +220,8 @@ class Worker(asyncio.Protocol):
                 case Ready():
                     self.turn_began = asyncio.get_running_loop().time()
                     self.ready = True
-                case Heartbeat(committing):
-                    self.watchdog.record_heartbeat(committing)
+                case Heartbeat(committing, calls):
+                    self.watchdog.record_heartbeat(committing, calls)
                 case PluginLogged(event, fields):
                     self._owner.log(event, **fields)
                 case WorkerCall():

@@ -51,10 +51,12 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """Sent several times a second, to show that the worker's event loop runs. Not answered.
 
-    `committing`: the jobs that must stop, but are still saving their work.
+    `committing`: the jobs that must stop, but are still saving their work. `calls`: the serial numbers of the calls of
+    Python functions in progress.
     """
 
     committing: list[JobKey]
+    calls: tuple[int, ...] = ()
 
 
 class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
