@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from collect_node.platform import find_unsupported
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
@@ -23,6 +25,9 @@ from node.cli.node_flags import (
 )
 from node.cli.startup import announce_start
 from node.config.config import Config, ConfigError, load_config
+
+if TYPE_CHECKING:
+    from node.app import NodeApp
 
 ROOT_WARNING = (
     "this node runs as root, so its plugins and programs can do anything on this host; give it a user of its own"
@@ -103,19 +108,44 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
 async def _serve_until_stopped(
     config: Config, token: str | None, announce_ready: Callable[[], None], *, salvage: bool
 ) -> int:
+    """Run the node, and start it again whenever its address changes. Returns the exit code."""
     import structlog
 
-    from node.app import NO_ROOT_WARNING, NodeApp
+    from node.app import NodeApp
+    from node.membership.own_address import OwnAddress
     from node.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
 
-    app = NodeApp(config, join=token, salvage=salvage)
+    own_address = OwnAddress()
+    app = NodeApp(config, join=token, salvage=salvage, own_address=own_address)
     stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
     for number in list_stop_signals():
         handle_signal(number, stop.set)
+    await _start_node(app)
+    schedule_garbage_sweeps(asyncio.get_running_loop().call_later, MAX_NODE_SWEEP_BLOCKS)
+    while True:
+        freeze_loaded_objects()
+        announcing = asyncio.create_task(_announce_when_ready(app, announce_ready))
+        await app.wait_for_new_address(stop)
+        announcing.cancel()
+        announce_ready()
+        if stop.is_set() or app.stop_conditions.failure:
+            return await _stop_node(app)
+        structlog.get_logger().info("the node starts again at a new address", address=own_address.host)
+        announce_ready = announce_start(config.http.bind.port)
+        await app.stop()
+        app = NodeApp(config, join=token, own_address=own_address)
+        gc.unfreeze()  # or the state of the stopped node would stay in memory
+        gc.collect()
+        await _start_node(app)
+
+
+async def _start_node(app: "NodeApp") -> None:
+    import structlog
+
+    from node.app import NO_ROOT_WARNING
+
+    config = app.config
     started = await app.start()
-    freeze_loaded_objects()
-    schedule_garbage_sweeps(loop.call_later, MAX_NODE_SWEEP_BLOCKS)
     kind = "a new mesh" if started.founded else f"mesh {started.cluster.mesh_id}"
     sys.stdout.write(  # in one write: other threads log to the same stream, and programs parse these lines
         f"collect-node {app.version} {config.node.name} ({app.me}) in {kind}\n"
@@ -128,10 +158,15 @@ async def _serve_until_stopped(
     if is_root_user():
         structlog.get_logger().warning(ROOT_WARNING)
     notify_systemd("READY=1")
-    while not (app.health.is_authoritative or stop.is_set()):  # until then, it refuses requests about unknown tasks
+
+
+async def _announce_when_ready(app: "NodeApp", announce_ready: Callable[[], None]) -> None:
+    while not app.health.is_authoritative:  # until then, it refuses requests about unknown tasks
         await asyncio.sleep(0.05)
     announce_ready()
-    await stop.wait()
+
+
+async def _stop_node(app: "NodeApp") -> int:
     notify_systemd("STOPPING=1")
     if (failure := app.stop_conditions.failure) is not None:
         await app.stop(leave=False)

@@ -78,6 +78,15 @@ def find_outward_address(*, v6: bool = False) -> str:
     return address or LOOPBACK
 
 
+def find_source_address(address: str) -> str:
+    """Return the address from which this host dials `host:port`, or "" for a name or without a route. Sends nothing."""
+    try:
+        host = ipaddress.ip_address(split_address(address)[0])
+    except ValueError:
+        return ""
+    return _find_route_source(socket.AF_INET if host.version == 4 else socket.AF_INET6, str(host))
+
+
 def _find_route_source(family: socket.AddressFamily, destination: str) -> str:
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((destination, 9))

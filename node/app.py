@@ -4,7 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import msgspec
@@ -14,8 +14,8 @@ from collect_node.client import tokens
 from collect_node.platform.processes import stop_own_process
 from gossip.config import SwimConfig
 from gossip.identity import NodeId
-from gossip.member import Member, MemberState
-from node.address import choose_advertised_address, shift_port
+from gossip.member import LIVE, Member, MemberState
+from node.address import WILDCARDS, choose_advertised_address, shift_port, split_address
 from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken
@@ -31,6 +31,7 @@ from node.membership.bootstrap import StartDecision
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
 from node.membership.membership import Membership
+from node.membership.own_address import ADDRESS_CHECK_INTERVAL, OwnAddress, read_host_network
 from node.membership.reachability import AddressCheck, IsolationCheck
 from node.membership.seeds import FormerAddresses, SeedDiscovery
 from node.membership.swim_driver import MembershipConfig, NodeIdentity
@@ -64,7 +65,10 @@ NO_ROOT_WARNING = (
 
 
 class NodeApp(LocalNode):
-    """`join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities."""
+    """`join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities.
+
+    `own_address`: that of the previous start in this process.
+    """
 
     def __init__(
         self,
@@ -73,9 +77,12 @@ class NodeApp(LocalNode):
         join: str | None = None,
         salvage: bool = False,
         services: Sequence[type[Service]] = SERVICES,
+        own_address: OwnAddress | None = None,
     ) -> None:
         super().__init__(config, services, salvage=salvage)
         self._join = join
+        self._own_address = own_address or OwnAddress()
+        self._follows_network = config.mesh.bind.host in WILDCARDS and not config.mesh.advertise
         self._stopping = False
 
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
@@ -89,7 +96,8 @@ class NodeApp(LocalNode):
         self._roots = build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
         self._open_storage(start)
-        web = await bind_http(config.http)
+        self._own_host = self._choose_own_host() if self._follows_network else None
+        web = await bind_http(config.http, self._own_host)
         stack.push_async_callback(web.server.stop)
         self.url = web.url
         self._open_sockets(stack)
@@ -102,6 +110,12 @@ class NodeApp(LocalNode):
         return start
 
     # ---- parts
+
+    def _choose_own_host(self) -> str:
+        entry = self.roster.get_entry(self.me)
+        has_peers = len(self.roster.list_entries()) > 1
+        former = split_address(entry.gossip)[0] if has_peers and entry and entry.gossip else ""
+        return self._own_address.choose_host(read_host_network(self.config.mesh.bind.host), former)
 
     def _open_sockets(self, stack: AsyncExitStack) -> None:
         """Bind the port for bulk data, and admit only members of the roster to it."""
@@ -165,7 +179,7 @@ class NodeApp(LocalNode):
 
     def _build_membership_config(self) -> MembershipConfig:
         mesh = self.config.mesh
-        advertise = str(mesh.advertise) if mesh.advertise else None
+        advertise = str(mesh.advertise) if mesh.advertise else self._own_host
         return MembershipConfig(
             bind=str(mesh.bind),
             bulk=choose_advertised_address(self._plane.bound_address, advertise, 1),
@@ -173,6 +187,7 @@ class NodeApp(LocalNode):
             config=PROFILES[self.config.gossip.profile](),
             data_dir=self.config.node.data_dir,
             advertise=advertise,
+            follows_network=self._follows_network,
         )
 
     async def _serve_api(self, host: ServiceHost, web: BoundApi) -> None:
@@ -220,7 +235,12 @@ class NodeApp(LocalNode):
         background.spawn_task(former.run(self.membership.propose_untrusted_addresses))
         if self.config.mesh.mdns:
             me = MdnsAdvert(start.cluster.mesh_id, self.config.node.region, self.membership.join_address)
-            mdns = MdnsDiscovery(self.me, me, known=lambda node: node in self.roster.keys)
+            mdns = MdnsDiscovery(
+                self.me,
+                me,
+                known=lambda node: node in self.roster.keys,
+                list_alternates=self.membership.list_alternate_addresses,
+            )
             background.spawn_task(mdns.run(self.membership.propose_untrusted_addresses))
 
     # ---- what happens
@@ -277,6 +297,21 @@ class NodeApp(LocalNode):
             await asyncio.sleep(CHECK_INTERVAL)
 
     # ---- end
+
+    async def wait_for_new_address(self, stop: asyncio.Event) -> None:
+        """Return when this node must start again at another address, or when `stop` is set."""
+        while not stop.is_set() and not (self._follows_network and self._update_own_address()):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), ADDRESS_CHECK_INTERVAL if self._follows_network else None)
+
+    def _update_own_address(self) -> bool:
+        try:
+            network = read_host_network(self.config.mesh.bind.host)
+        except OSError:  # an interface has just vanished, or no file can be opened
+            return False
+        members = self.membership.get_members().values()
+        peers = [member.address.rpartition(":")[0].strip("[]") for member in members if member.state in LIVE]
+        return self._own_address.update_host(read_boottime(), network, peers=peers, admission=self.membership.admission)
 
     async def stop(self, *, leave: bool = True) -> None:
         """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once."""

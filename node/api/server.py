@@ -10,7 +10,7 @@ from typing import NamedTuple
 from aiohttp import http_exceptions, web
 
 from collect_node.platform.processes import raise_open_file_limit
-from node.address import choose_advertised_address, join_address
+from node.address import WILDCARDS, choose_advertised_address, join_address
 from node.api.certificate import Certificate
 from node.api.connections import CONNECTIONS
 from node.config.config import HttpConfig
@@ -94,8 +94,8 @@ class BoundApi(NamedTuple):
     certificate: Certificate | None
 
 
-async def bind_http(http: HttpConfig) -> BoundApi:
-    """Bind the port of the API. Raises CannotStart."""
+async def bind_http(http: HttpConfig, own_host: str | None = None) -> BoundApi:
+    """Bind the port of the API. Raises CannotStart. `own_host`: the host to advertise in place of a wildcard."""
     certificate = Certificate(http.tls_cert, http.tls_key) if http.tls_cert and http.tls_key else None
     context = certificate.context if certificate else None
     try:
@@ -104,7 +104,8 @@ async def bind_http(http: HttpConfig) -> BoundApi:
         raise CannotStart(
             f"http.bind {http.bind}: {error.strerror or error}; choose another address with --http"
         ) from None
+    default_host = own_host if http.bind.host in WILDCARDS else None
     public_address = choose_advertised_address(
-        join_address(*server.address), str(http.advertise) if http.advertise else None
+        join_address(*server.address), str(http.advertise) if http.advertise else default_host
     )
     return BoundApi(server, f"{'https' if certificate else 'http'}://{public_address}", certificate)

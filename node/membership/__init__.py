@@ -10,6 +10,7 @@
     join_server.py   the join protocol; admits newcomers to the roster
     seeds.py         proposes addresses that the user gave, or that DNS has for a name
     mdns.py          proposes addresses that are advertised on the local network
+    own_address.py   chooses the address that this node advertises, and decides when to change it
     reachability.py  warns if this node is alone, or advertises a wrong address
 
 How all members learn of a newcomer. It says hello at one member's join socket. That member sends the newcomer's

@@ -17,7 +17,8 @@ from pathlib import Path
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from node.address import BadAddress, join_address, split_address
+from node.address import BadAddress, find_source_address, join_address, split_address
+from node.clock import read_boottime
 from node.logs import get_logger
 from node.membership.join_server import (
     DECODE_ERRORS,
@@ -30,6 +31,7 @@ from node.membership.join_server import (
     decode_answer,
     encode,
 )
+from node.membership.own_address import Admission
 from node.security.join_tokens import OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, load_node_keys, store_cluster_key, unpack_cluster_key
@@ -227,6 +229,7 @@ class JoinAttempts:
         """join address -> why the last attempt there failed, for people; bounded"""
         self.admitted_by = ""
         """join address of the member that last admitted this node"""
+        self.admission: Admission | None = None
 
     def try_join(self, addresses: tuple[str, ...], *, untrusted: bool = False) -> None:
         """Say hello at the first of `addresses` that answers. Skips this node's own, and those tried too recently.
@@ -268,10 +271,16 @@ class JoinAttempts:
             if answer.server.id == self._me().id:
                 self._own_addresses.add(address)
             else:
-                self.admitted_by = address
+                self._record_admission(address)
                 self._on_met(answer)
             return
         self._backoff.record_failure(addresses[0], time.monotonic())
+
+    def _record_admission(self, address: str) -> None:
+        self.admitted_by = address
+        source = find_source_address(address)
+        if source not in ("", split_address(address)[0]):
+            self.admission = Admission(source, read_boottime())
 
     def _record_failure(self, address: str, error: JoinFailed, *, untrusted: bool) -> None:
         """Warn of a refusal once. A seed that is not up yet, or an untrusted address, is no reason to warn."""

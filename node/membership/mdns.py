@@ -14,7 +14,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from zeroconf import Error as ZeroconfError
@@ -23,7 +23,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from collect_node.plugin.hosts import is_loopback
 from gossip.identity import NodeId
-from node.address import LOOPBACK, BadAddress, split_address
+from node.address import LOOPBACK, BadAddress, list_local_addresses, split_address
 from node.logs import get_logger
 from node.membership.seeds import ProposeAddresses
 
@@ -32,6 +32,7 @@ MAX_CANDIDATES = 256
 MAX_WAITING = 1024
 MAX_LOOKUPS = 64
 MAX_TEXT = 255
+ALTERNATE_KEYS = tuple(f"join{number}" for number in range(2, 10))  # of the TXT record
 LOOKUP_TIMEOUT_MS = 1_000  # milliseconds to wait for the details of a name
 PROPOSE_INTERVAL = 5.0  # seconds between proposals of known addresses: a first attempt may have come too early
 
@@ -49,11 +50,12 @@ logging.getLogger("zeroconf").addFilter(_strip_traceback)
 
 @dataclass(frozen=True, slots=True)
 class MdnsAdvert:
-    """What one node advertises. None of it is proven."""
+    """What one node advertises. None of it is proven. `alternates`: its join socket on other interfaces."""
 
     mesh: str
     region: str
     join: str
+    alternates: tuple[str, ...] = ()
 
 
 IsKnownNode = Callable[[NodeId], bool]
@@ -133,41 +135,55 @@ class MdnsBrowser:
 def parse_advert(properties: dict[bytes, bytes | None]) -> MdnsAdvert:
     """Parse the TXT record of a node. Raises BadAddress, UnicodeDecodeError."""
     mesh, region, address = ((properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join"))
-    if not split_address(address)[1]:
-        raise BadAddress(f"{address!r} has no port")
-    return MdnsAdvert(mesh, region, address)
+    alternates = tuple(text.decode() for key in ALTERNATE_KEYS if (text := properties.get(key.encode())))
+    for candidate in (address, *alternates):
+        if not split_address(candidate)[1]:
+            raise BadAddress(f"{candidate!r} has no port")
+    return MdnsAdvert(mesh, region, address, alternates)
 
 
 class MdnsDiscovery:
     """Advertises this node and proposes others of its mesh. Without multicast it logs a warning and ends."""
 
     def __init__(
-        self, node: NodeId, me: MdnsAdvert, *, service: str = SERVICE, known: IsKnownNode = lambda _: False
+        self,
+        node: NodeId,
+        me: MdnsAdvert,
+        *,
+        service: str = SERVICE,
+        known: IsKnownNode = lambda _: False,
+        list_alternates: Callable[[], Sequence[str]] = tuple,
     ) -> None:
+        self._list_alternates = list_alternates
         self._me = me
         self._service = service
         self._known = known
         self._name = f"{node}.{service}"
 
     async def run(self, propose: ProposeAddresses) -> None:
-        if (zeroconf := open_zeroconf(split_address(self._me.join)[0])) is None:
-            return
-        try:
-            await self._advertise_and_browse(zeroconf, propose)
-        except (OSError, ZeroconfError) as error:
-            log.warning("mDNS stopped; use --seed to find other nodes", error=str(error))
-        finally:
-            await zeroconf.async_close()
+        while (zeroconf := open_zeroconf(split_address(self._me.join)[0])) is not None:
+            try:
+                await self._advertise_and_browse(zeroconf, propose)
+            except (OSError, ZeroconfError) as error:
+                log.warning("mDNS stopped; use --seed to find other nodes", error=str(error))
+                return
+            finally:
+                await zeroconf.async_close()
 
     async def _advertise_and_browse(self, zeroconf: AsyncZeroconf, propose: ProposeAddresses) -> None:
+        """Return when this host's addresses change, because zeroconf uses only those that it was opened with."""
+        interfaces = list_local_addresses(socket.AF_INET)
+        own = {self._me.join, *self._list_alternates()}  # other hosts may have them too, behind NAT or on a bridge
+
         def propose_if_peer(advert: MdnsAdvert) -> None:
-            if advert.mesh == self._me.mesh and advert.join != self._me.join:
-                propose(advert.join)
+            addresses = [address for address in (advert.join, *advert.alternates) if address not in own]
+            if advert.mesh == self._me.mesh and addresses:
+                propose(*addresses)
 
         browser = MdnsBrowser(zeroconf, self._service, propose_if_peer, own=self._name, known=self._known)
         try:
             await self._register_service(zeroconf)
-            while True:
+            while list_local_addresses(socket.AF_INET) == interfaces:
                 await asyncio.sleep(PROPOSE_INTERVAL)
                 for advert in random.sample(list(browser.adverts.values()), len(browser.adverts)):
                     propose_if_peer(advert)
@@ -176,11 +192,12 @@ class MdnsDiscovery:
 
     async def _register_service(self, zeroconf: AsyncZeroconf) -> None:
         host, port = split_address(self._me.join)
+        alternates = dict(zip(ALTERNATE_KEYS, self._list_alternates(), strict=False))
         info = ServiceInfo(
             self._service,
             self._name,
             port=port,
-            properties={"mesh": self._me.mesh, "region": self._me.region, "join": self._me.join},
+            properties={"mesh": self._me.mesh, "region": self._me.region, "join": self._me.join, **alternates},
             server=f"{self._name.partition('.')[0]}.local.",
             addresses=_pack_address(host),
         )

@@ -20,6 +20,7 @@ from gossip.member import Member, MemberState, Meta, encode_meta
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
+from node.membership.own_address import Admission
 from node.membership.swim_driver import MembershipConfig, NodeIdentity, SwimDriver
 from node.membership.timer import LoopHeartbeat
 from node.transport.base import SyncContext
@@ -114,10 +115,19 @@ class Membership:
         return self._driver.join_attempts.admitted_by
 
     @property
+    def admission(self) -> Admission | None:
+        """The latest admission of this node by a member on another host."""
+        return self._driver.join_attempts.admission
+
+    @property
     def refusing_members(self) -> list[str]:
         """Names of the members that refused this node's key when last dialled."""
         entries = map(self._identity.roster.get_entry, sorted(self._driver.refusing))
         return [entry.name or entry.id for entry in entries if entry is not None]
+
+    def list_alternate_addresses(self) -> list[str]:
+        """Return the addresses of the join socket on this host's other interfaces."""
+        return self._driver.list_alternate_addresses()
 
     def get_members(self) -> dict[NodeId, Member]:
         """Return all known members, including this node and those that are dead or have left."""

@@ -5,16 +5,15 @@ come back. But it may also have been given a wrong address, the others may have 
 Then it would stay alone, accept tasks and report itself ready. If the other members refuse its key, it has probably
 been revoked. It gets no explicit notice of that.
 
-`AddressCheck`. A node finds its advertised address when it starts and keeps it until it stops. If it starts before
-its network is up, it advertises loopback. If its host gets another address later, the advertised one no longer
-works. The node can still dial out, but no other node can reach it.
+`AddressCheck`. A node that is bound to one address cannot follow its network as `own_address` describes. If its host
+loses that address, the node can still dial out, but no other node can reach it.
 """
 
 import ipaddress
 import socket
 from collections.abc import Mapping, Sequence
 
-from node.address import list_local_addresses, split_address
+from node.address import WILDCARDS, list_local_addresses, split_address
 from node.logs import get_logger
 
 ISOLATION_WARNING_DELAY = 10.0
@@ -125,7 +124,8 @@ class AddressCheck:
     def __init__(self, advertised: str, *, bind: str, advertise: bool) -> None:
         self._advertised = _parse_ip(split_address(advertised)[0])
         bound = _parse_ip(bind)
-        self._watched = self._advertised is not None and not advertise and not (bound and bound.is_loopback)
+        is_fixed = self._advertised is not None and bind not in WILDCARDS
+        self._watched = is_fixed and not advertise and not (bound and bound.is_loopback)
         self._before: str | None = None
         self.warning: str | None = None
 
@@ -147,11 +147,11 @@ class AddressCheck:
         self, own_addresses: Sequence[ipaddress.IPv4Address | ipaddress.IPv6Address]
     ) -> str | None:
         others = [str(address) for address in own_addresses if not address.is_loopback]
-        if not others or (self._advertised in own_addresses and str(self._advertised) in others):
+        if not others or self._advertised in own_addresses:
             return None
         return (
             f"this node advertises the address {self._advertised}, but its host now has "
-            f"{', '.join(others[:MAX_LISTED_ADDRESSES])}: restart it, or set mesh.advertise"
+            f"{', '.join(others[:MAX_LISTED_ADDRESSES])}: restart it with another mesh.bind, or with none"
         )
 
 

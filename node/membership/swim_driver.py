@@ -20,12 +20,13 @@ from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Le
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim
-from node.address import choose_advertised_address, shift_port
+from node.address import choose_advertised_address, join_address, shift_port, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.membership.join_client import JoinAttempts, JoinResult
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
+from node.membership.own_address import read_host_network
 from node.membership.roster_sync import RosterExchange, RosterSync
 from node.membership.seeds import JOIN_OFFSET
 from node.membership.timer import LagAwareTimer
@@ -46,6 +47,7 @@ MAX_NEW_CONTACTS = 16  # nodes of one roster message to contact if gossip has no
 SAVE_INTERVAL = 2.0  # seconds between two checks for changes to save
 SAVE_DEBOUNCE = 0.05  # seconds after a new member: members that come together are saved once
 TOKEN_ADDRESSES = 3  # join sockets named in a one-time token
+CALL_BACK_DELAY = 3.0  # seconds; by then, a newcomer that can reach this node is a member
 DIGESTS_PER_SYNC = 3  # roster digests in the time between two push-pulls
 
 log = get_logger(__name__)
@@ -74,6 +76,7 @@ class MembershipConfig:
     `bind`: `host:port` of the control plane. The join socket is two ports above, or on a free port if this is 0.
     `advertise`: the host or `host:port` that others dial; None: derived from `bind`. `bulk`: the advertised address
     of the bulk plane. `meta.join` is filled in by the driver. `data_dir`: where known members are saved.
+    `follows_network`: the node has chosen `advertise` itself, so it may be dialled on its other interfaces too.
     """
 
     bind: str
@@ -82,6 +85,7 @@ class MembershipConfig:
     config: SwimConfig
     data_dir: Path
     advertise: str | None = None
+    follows_network: bool = False
 
 
 class SwimDriver:
@@ -92,6 +96,7 @@ class SwimDriver:
     ) -> None:
         """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
         self._identity = identity
+        self._settings = settings
         self._roster = identity.roster
         self._on_effect = on_effect
         self._rng = random.Random()
@@ -200,6 +205,14 @@ class SwimDriver:
         occupied = {member.meta.join for member in self._swim.members.values() if member.state in LIVE}
         if occupied.isdisjoint(addresses):
             self.join_attempts.try_join(addresses, untrusted=untrusted)
+
+    def list_alternate_addresses(self) -> list[str]:
+        """Return the addresses of the join socket on this host's other interfaces. Any thread may call this."""
+        if not self._settings.follows_network:
+            return []
+        advertised, port = split_address(self.join_address)
+        network = read_host_network(split_address(self._settings.bind)[0])
+        return [join_address(host, port) for host in network.addresses if host != advertised]
 
     @property
     def refused(self) -> int:
@@ -361,6 +374,8 @@ class SwimDriver:
         """Announce a newcomer that this node's join socket has admitted."""
         log.info("joined", node=entry.id, name=entry.name, address=entry.gossip)
         self._sync.broadcast_entries([entry.id])
+        if self._settings.follows_network and entry.join:  # if it cannot reach this node, find an address that it can
+            self._loop.call_later(CALL_BACK_DELAY, self.propose_addresses, (entry.join,))
 
     def _on_token_redeemed(self, join_token: JoinTokenRecord) -> None:
         log.info("a join token was used", token=join_token.id, uses=len(join_token.used), of=join_token.uses)
@@ -372,9 +387,9 @@ class SwimDriver:
         self._new_member.set()
 
     def _list_join_addresses(self) -> list[str]:
-        """Return this node's join socket, and a few others in case this node is down when a token is used."""
+        """Return this node's join socket, and a few others in case it cannot be reached when a token is used."""
         live = [self._swim.members[node].meta.join for node in self._list_live_peers()]
-        return [self.join_address, *[address for address in live if address][: TOKEN_ADDRESSES - 1]]
+        return [self.join_address, *filter(None, live), *self.list_alternate_addresses()][:TOKEN_ADDRESSES]
 
     def _on_join_accepted(self, answer: JoinResult) -> None:
         try:

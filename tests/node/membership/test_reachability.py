@@ -83,27 +83,25 @@ def check_addresses(where: AddressCheck, *addresses: str, times: int = 2) -> str
     return where.warning
 
 
-def test_a_node_that_started_before_its_network_warns_once() -> None:
-    where = AddressCheck("127.0.0.1:8701", bind="0.0.0.0", advertise=False)
+def test_a_node_whose_bound_address_is_gone_warns_once() -> None:
+    where = AddressCheck("10.0.0.5:8701", bind="10.0.0.5", advertise=False)
     assert check_addresses(where, "127.0.0.1", "::1") is None
-    with capture_logs() as logs:
-        assert check_addresses(where, "127.0.0.1", "10.0.0.5", times=1) is None
-        warning = check_addresses(where, "127.0.0.1", "10.0.0.5", times=5)
-    assert warning is not None
-    assert "the address 127.0.0.1, but its host now has 10.0.0.5: restart it" in warning
-    assert len(logs) == 1
-
-
-@pytest.mark.parametrize("bind", ["0.0.0.0", "10.0.0.5", "::"])
-def test_a_changed_host_address_is_a_warning(bind: str) -> None:
-    where = AddressCheck("10.0.0.5:8701", bind=bind, advertise=False)
     assert check_addresses(where, "127.0.0.1", "10.0.0.5", "172.17.0.1") is None
-    assert "mesh.advertise" in (check_addresses(where, "127.0.0.1", "10.0.0.6") or "")
+    with capture_logs() as logs:
+        warning = check_addresses(where, "127.0.0.1", "10.0.0.6", times=5)
+    assert warning is not None
+    assert "the address 10.0.0.5, but its host now has 10.0.0.6: restart it with another mesh.bind" in warning
+    assert len(logs) == 1
     assert check_addresses(where, "127.0.0.1", "10.0.0.5") is None
 
 
+@pytest.mark.parametrize("bind", ["0.0.0.0", "::"])
+def test_a_node_that_follows_its_network_does_not_warn(bind: str) -> None:
+    assert check_addresses(AddressCheck("10.0.0.5:8701", bind=bind, advertise=False), "10.0.0.6") is None
+
+
 def test_a_short_change_of_the_address_is_no_warning() -> None:
-    where = AddressCheck("10.0.0.5:8701", bind="0.0.0.0", advertise=False)
+    where = AddressCheck("10.0.0.5:8701", bind="10.0.0.5", advertise=False)
     for _ in range(3):
         assert check_addresses(where, "127.0.0.1", "10.0.0.6", times=1) is None
         assert check_addresses(where, "127.0.0.1", "10.0.0.5", times=1) is None

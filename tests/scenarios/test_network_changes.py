@@ -1,0 +1,104 @@
+"""Nodes that listen on all interfaces of separate hosts follow their network without a manual step."""
+
+import asyncio
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.scenarios.mesh import BANNER, Node, fetch_task, submit_task, wait_until
+from tests.scenarios.net import NetMesh
+from tests.scenarios.rights import needs_networks
+
+pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
+
+YEARLY_TASK = {
+    "schedule": "0 3 1 6 *",
+    "source": {"plugin": "http", "url": "https://example.org/"},
+    "sink": {"plugin": "discard"},
+}
+ADD_NAT_INTERFACE = (
+    "ip link add nat0 type veth peer name nat1; ip link set nat0 up; ip link set nat1 up; "
+    "ip address add 10.0.2.15/24 dev nat0; ip route add default via 10.0.2.2"
+)
+
+
+class WildcardNode(Node):
+    """Listens on all interfaces, and uses mDNS unless it is started with `--no-mdns`."""
+
+    def build_command(self, *more: str) -> list[str]:
+        command = super().build_command(*more, "--mesh", "0.0.0.0:8701", "--http", "0.0.0.0:8704")
+        command.remove("--no-mdns")
+        return command
+
+
+@pytest.fixture
+def mesh(tmp_path: Path) -> Iterator[NetMesh]:
+    """Two hosts whose nodes have not started. Their multicast does not reach the nodes of other tests."""
+    mesh = NetMesh(tmp_path, "ab", profile="lan")
+    mesh.nodes = [WildcardNode(node.name, tmp_path, mesh.config, node.place) for node in mesh.nodes]
+    with mesh.net:
+        hub = mesh.net.build_nsenter("hub")
+        subprocess.run([*hub, "bridge", "link", "set", "dev", "host", "mcast_flood", "off"], check=True)
+        yield mesh
+        mesh.destroy_nodes(failed=True)  # pytest shows the logs only after a failure
+
+
+async def run_on_host(node: Node, script: str) -> None:
+    await asyncio.to_thread(subprocess.run, [*node.place.wrap, "sh", "-ec", script], check=True)
+
+
+async def wait_for_shared_network(mesh: NetMesh) -> None:
+    """Wait until each node has started at its address on the bridge, and sees the other."""
+
+    async def have_all_moved() -> bool:
+        for node in mesh.nodes:
+            *_, banner = BANNER.finditer(node.log.read_text())
+            if banner["mesh"] != f"{mesh.net.get_address(node.name)}:8701":
+                return False
+            node.url = banner["url"]
+        return True
+
+    await wait_until(have_all_moved, "the nodes advertise their addresses on the shared network")
+    await mesh.wait_until_ready()
+
+
+@pytest.mark.core
+async def test_a_node_follows_a_late_network_and_a_new_address(mesh: NetMesh) -> None:
+    a, b = mesh.nodes
+    await run_on_host(b, "ip address flush dev eth0")
+    await a.start()
+    await b.start("--key-file", str(a.data / "cluster.key"))
+    for _ in range(2):
+        mesh.net.change_address("b")
+        await wait_for_shared_network(mesh)
+        task = await wait_until(lambda: submit_task(b, YEARLY_TASK, durability=2), "both nodes store a task")
+        assert (await fetch_task(a, task.id)).id == task.id
+    assert len(BANNER.findall(a.log.read_text())) == 1
+    b.send_signal(signal.SIGTERM)
+    assert await b.wait_for_exit() == 0
+
+
+async def test_nodes_meet_on_a_second_interface_that_comes_late(mesh: NetMesh) -> None:
+    a, b = mesh.nodes
+    for node in mesh.nodes:
+        await run_on_host(node, f"ip address flush dev eth0; {ADD_NAT_INTERFACE}")
+    await a.start()
+    await b.start("--key-file", str(a.data / "cluster.key"))
+    for node in mesh.nodes:
+        mesh.net.change_address(node.name)
+    await wait_for_shared_network(mesh)
+
+
+async def test_a_token_is_enough_if_the_default_routes_lead_elsewhere(mesh: NetMesh) -> None:
+    a, b = mesh.nodes
+    for node in mesh.nodes:
+        await run_on_host(node, ADD_NAT_INTERFACE)
+    await a.start("--no-mdns")
+    a.url = f"http://{a.place.host}:8704"
+    async with a.open_client() as client:
+        issued = await client.create_join_token(expires="1h", uses=1)
+    await b.start("--no-mdns", "--join", issued.token)
+    await wait_for_shared_network(mesh)
