@@ -38,6 +38,11 @@ def split_address(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
+def get_host(address: str) -> str:
+    """Return the host of `host:port` without validating it."""
+    return address.rpartition(":")[0].strip("[]")
+
+
 def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

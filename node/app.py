@@ -15,7 +15,7 @@ from collect_node.platform.processes import stop_own_process
 from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import LIVE, Member, MemberState
-from node.address import WILDCARDS, choose_advertised_address, shift_port, split_address
+from node.address import WILDCARDS, choose_advertised_address, get_host, shift_port
 from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken
@@ -28,6 +28,7 @@ from node.files import DataDirectory
 from node.local_node import LocalNode
 from node.logs import get_logger
 from node.membership.bootstrap import StartDecision
+from node.membership.clones import refuse_clone
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
 from node.membership.membership import Membership
@@ -38,9 +39,10 @@ from node.membership.swim_driver import MembershipConfig, NodeIdentity
 from node.runtime.health import CHECK_INTERVAL, StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
+from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
-from node.services.site_uplink.startup import build_policy
+from node.services.site_uplink.startup import build_policy, is_site
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane
@@ -92,6 +94,7 @@ class NodeApp(LocalNode):
         self.quotas.assignments = build_policy(config)
         enter = partial(enroll_with_token, self._data.path, config.node.name)
         start = await self._found_or_join_mesh(self._join, enter)
+        await self._refuse_clone(start)
         self._registry = Registry.from_entry_points()
         self._roots = build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
@@ -111,10 +114,17 @@ class NodeApp(LocalNode):
 
     # ---- parts
 
+    async def _refuse_clone(self, start: StartDecision) -> None:
+        """Check once in a process that has a network. The clones of a site of one node are left to its main mesh."""
+        roster = Roster.load(self._data.path / ROSTER_FILE)
+        if self._own_address.has_been_online or (is_site(self.config) and len(roster.list_entries()) == 1):
+            return
+        await refuse_clone(self._data.path, roster, start.cluster, follows_network=self._follows_network)
+
     def _choose_own_host(self) -> str:
         entry = self.roster.get_entry(self.me)
         has_peers = len(self.roster.list_entries()) > 1
-        former = split_address(entry.gossip)[0] if has_peers and entry and entry.gossip else ""
+        former = get_host(entry.gossip) if has_peers and entry else ""
         return self._own_address.choose_host(read_host_network(self.config.mesh.bind.host), former)
 
     def _open_sockets(self, stack: AsyncExitStack) -> None:
@@ -310,7 +320,7 @@ class NodeApp(LocalNode):
         except OSError:  # an interface has just vanished, or no file can be opened
             return False
         members = self.membership.get_members().values()
-        peers = [member.address.rpartition(":")[0].strip("[]") for member in members if member.state in LIVE]
+        peers = [get_host(member.address) for member in members if member.state in LIVE]
         return self._own_address.update_host(read_boottime(), network, peers=peers, admission=self.membership.admission)
 
     async def stop(self, *, leave: bool = True) -> None:

@@ -6,6 +6,7 @@
     roster_sync.py   keeps roster, shared records and cluster key equal on all members
     enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
+    clones.py        refuses to start from a copy of a running node's data directory
     join_client.py   says hello at other nodes' join sockets
     join_server.py   the join protocol; admits newcomers to the roster
     seeds.py         proposes addresses that the user gave, or that DNS has for a name

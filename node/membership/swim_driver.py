@@ -15,12 +15,13 @@ from typing import Any, assert_never
 
 import msgspec
 
+from collect_node.plugin.hosts import is_loopback
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Left, Readmit, Received, Send, Tick
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim
-from node.address import choose_advertised_address, join_address, shift_port, split_address
+from node.address import choose_advertised_address, get_host, join_address, shift_port, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
@@ -97,6 +98,7 @@ class SwimDriver:
         """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
         self._identity = identity
         self._settings = settings
+        self._is_offline = settings.follows_network and is_loopback(settings.advertise or "")
         self._roster = identity.roster
         self._on_effect = on_effect
         self._rng = random.Random()
@@ -203,7 +205,7 @@ class SwimDriver:
         if self._closed:
             return
         occupied = {member.meta.join for member in self._swim.members.values() if member.state in LIVE}
-        if occupied.isdisjoint(addresses):
+        if occupied.isdisjoint(addresses) and all(map(self._may_dial, addresses)):
             self.join_attempts.try_join(addresses, untrusted=untrusted)
 
     def list_alternate_addresses(self) -> list[str]:
@@ -290,7 +292,13 @@ class SwimDriver:
         else:
             log.debug("unknown kind of message", sender=sender, kind=kind.hex())
 
+    def _may_dial(self, address: str) -> bool:
+        """Keep a node that started without a network on its host. It has no address yet, and it may be a clone."""
+        return not self._is_offline or is_loopback(get_host(address))
+
     def _send_payload(self, to: NodeId, address: str, payload: bytes) -> None:
+        if not self._may_dial(address):
+            return
         self._drop_stale_messages(to)
         if to not in self._roster.keys:
             self._sync.request_key(to)

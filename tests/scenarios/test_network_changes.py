@@ -1,6 +1,7 @@
-"""Nodes that listen on all interfaces of separate hosts follow their network without a manual step."""
+"""Nodes that listen on all interfaces of separate hosts follow their network and notice their clones."""
 
 import asyncio
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from node.security.roster import ROSTER_FILE, Roster
+from tests import waiting
 from tests.scenarios.mesh import BANNER, Node, fetch_task, submit_task, wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
@@ -36,8 +39,8 @@ class WildcardNode(Node):
 
 @pytest.fixture
 def mesh(tmp_path: Path) -> Iterator[NetMesh]:
-    """Two hosts whose nodes have not started. Their multicast does not reach the nodes of other tests."""
-    mesh = NetMesh(tmp_path, "ab", profile="lan")
+    """Two nodes that have not started, and a spare host. Their multicast does not reach the nodes of other tests."""
+    mesh = NetMesh(tmp_path, "ab", profile="lan", outsiders="c")
     mesh.nodes = [WildcardNode(node.name, tmp_path, mesh.config, node.place) for node in mesh.nodes]
     with mesh.net:
         hub = mesh.net.build_nsenter("hub")
@@ -102,3 +105,35 @@ async def test_a_token_is_enough_if_the_default_routes_lead_elsewhere(mesh: NetM
         issued = await client.create_join_token(expires="1h", uses=1)
     await b.start("--no-mdns", "--join", issued.token)
     await wait_for_shared_network(mesh)
+
+
+@pytest.mark.core
+async def test_a_copy_of_a_data_directory_starts_only_after_its_original_has_died(mesh: NetMesh) -> None:
+    a, b = mesh.nodes
+    await a.start()
+    await b.start("--join", a.token)
+    await mesh.wait_until_ready()
+    await waiting.wait_until(lambda: len(Roster.load(b.data / ROSTER_FILE).list_entries()) == 2)
+    clone = WildcardNode("c", mesh.folder, mesh.config, mesh.make_setup("c"))
+    mesh.nodes.append(clone)
+    b.send_signal(signal.SIGSTOP)
+    shutil.copytree(b.data, clone.data, ignore=shutil.ignore_patterns("*.sock"))
+    b.send_signal(signal.SIGCONT)
+    refusal = f"of the node b, which is running at {b.place.host}:8701"
+
+    code, stderr = await clone.start_and_fail()
+    assert code == 2
+    assert refusal in stderr
+
+    await run_on_host(clone, "ip address flush dev eth0")
+    await clone.start()
+    mesh.net.change_address("c")
+    assert await clone.wait_for_exit() == 2
+    assert refusal in clone.log.read_text()
+    assert "node=c " not in a.log.read_text()
+    await mesh.wait_until_ready([a, b])
+
+    await b.kill()
+    await clone.start()
+    assert clone.id == b.id
+    await mesh.wait_until_ready([a, clone])
