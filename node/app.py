@@ -29,6 +29,7 @@ from node.local_node import LocalNode
 from node.logs import get_logger
 from node.membership.bootstrap import StartDecision
 from node.membership.clones import refuse_clone
+from node.membership.hints import NetworkHints
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
 from node.membership.membership import Membership
@@ -243,6 +244,7 @@ class NodeApp(LocalNode):
         )
         background.spawn_task(self.seeds.run(self.membership.propose_addresses))
         background.spawn_task(former.run(self.membership.propose_untrusted_addresses))
+        mdns = None
         if self.config.mesh.mdns:
             me = MdnsAdvert(start.cluster.mesh_id, self.config.node.region, self.membership.join_address)
             mdns = MdnsDiscovery(
@@ -252,6 +254,17 @@ class NodeApp(LocalNode):
                 list_alternates=self.membership.list_alternate_addresses,
             )
             background.spawn_task(mdns.run(self.membership.propose_untrusted_addresses))
+        self._start_hints(start, mdns)
+
+    def _start_hints(self, start: StartDecision, mdns: MdnsDiscovery | None) -> None:
+        mesh = self.config.mesh
+        hints = NetworkHints(
+            me=self.me,
+            mesh_id=start.cluster.mesh_id,
+            roster=self.roster,
+            has_only_key_file=mesh.key_file is not None and not (mesh.seeds or start.addresses),
+        )
+        self._background.spawn_task(hints.update_forever(self.host.hints, mdns))
 
     # ---- what happens
 

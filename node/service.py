@@ -110,6 +110,8 @@ class ServiceHost:
     """Runs a job that belongs to no run, with a time limit in seconds, and returns its last report."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)
     task_logs: TaskLogs = dataclasses.field(default_factory=TaskLogs)
+    hints: list[Concern] = dataclasses.field(default_factory=list)
+    """The current `Cluster.hints` of this node."""
     services: "list[Service]" = dataclasses.field(default_factory=list)
 
     @property

@@ -37,7 +37,7 @@ def render_frame(
     if mesh_tabs:
         return Group(render_tabs(mesh_tabs), render_frame(snapshot, ui, now, height - 1))
     top = view.build_header(snapshot, now)
-    lines_left = height - 3 - min(3, len(top.warnings)) - 1
+    lines_left = height - 3 - min(3, len(top.warnings)) - len(top.hint_lines) - 1
     if ui.help:
         return Group(render_header(top), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot))
     renderers = {

@@ -131,7 +131,8 @@ def render_header(row: Header) -> RenderableType:
     second = Table.grid(Column(no_wrap=True, ratio=1), Column(no_wrap=True), expand=True)
     second.add_row(Text(row.spark, style="cyan"), Text(row.source, style="bright_black"))
     warnings = [render_plain(f"! {warning}", style="yellow", no_wrap=True) for warning in row.warnings[:3]]
-    return Group(line, second, Text(row.states or " ", no_wrap=True), *warnings)
+    hints = [render_plain(text, style="bright_black", no_wrap=True) for text in row.hint_lines]
+    return Group(line, second, Text(row.states or " ", no_wrap=True), *warnings, *hints)
 
 
 @dataclass

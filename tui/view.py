@@ -127,6 +127,7 @@ class Header(NamedTuple):
     age: str
     stale: bool
     warnings: tuple[str, ...]
+    hint_lines: tuple[str, ...]
 
 
 class MemberRow(NamedTuple):
@@ -210,6 +211,7 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
         node.state != "left" and not (node.state == "alive" and node.ready) for node in nodes
     )
     verdict = f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
+    hints = cluster.hints if cluster else []
     return Header(
         health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
         unhealthy=unhealthy or bool(verdict),
@@ -223,6 +225,7 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
         age="" if age is None else f"{age:.0f} s ago",
         stale=age is None or age > 3 or snapshot.trouble is not None,
         warnings=tuple(filter(None, [snapshot.trouble, *(cluster.warnings if cluster else [])])),
+        hint_lines=tuple(line for hint in hints for line in (f"hint: {hint.what}", f"  {hint.remedy}")),
     )
 
 

@@ -170,6 +170,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     - `tenant`: the tenant of your token. If it is set, all numbers cover only this tenant.
     - `sites`: the number of sites, in any state.
     - `verdict`: whether the data is complete and fresh.
+    - `hints`: what this node notices on its network, such as other meshes. They do not affect `health`.
     """
 
     id: str
@@ -186,6 +187,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     tenant: str | None = None
     sites: int = 0
     verdict: DataVerdict | None = None
+    hints: list[Concern] = []
 
 
 class MeshOverview(Cluster, kw_only=True):

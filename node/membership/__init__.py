@@ -7,6 +7,8 @@
     enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
     clones.py        refuses to start from a copy of a running node's data directory
+    unused.py        lets a node that was never used change its mesh
+    hints.py         tells the operator about other meshes on the network
     join_client.py   says hello at other nodes' join sockets
     join_server.py   the join protocol; admits newcomers to the roster
     seeds.py         proposes addresses that the user gave, or that DNS has for a name
@@ -23,5 +25,5 @@ Discovery (`seeds`, `mdns`) only proposes addresses of join sockets. Whether a n
 to this mesh, is proven by keys.
 
 May import: gossip, state.envelope, node.address, node.clock, node.files, node.security, node.transport, msgspec,
-structlog, zmq, zeroconf, dns.
+state.storage, collect_node, structlog, zmq, zeroconf, dns.
 """

@@ -2,6 +2,7 @@
 
     data directory has a key   Resume. `--join` and `--key-file` must name the same mesh. Of two keys of one mesh the
                                later one is kept, so the command line of the first start stays valid.
+                               Only a node that was never used follows them into another mesh.
     --join and --key-file      Both must name the same mesh. The token is used.
     --join TOKEN               Try the token's addresses. Keep the key in the token. For a one-time token, keep the
                                key that a member sends.
@@ -88,8 +89,14 @@ async def decide_startup(
         return RefuseDecision(describe_mesh_mismatch(token.mesh_id, file_key.mesh_id))
     given = token or file_key
     if stored and given and stored.mesh_id != given.mesh_id:
+        from node.membership.unused import list_uses, set_mesh_aside  # `collect copy` does not need it
+
+        if not (uses := list_uses(data_dir)):
+            with set_mesh_aside(data_dir):
+                return await decide_startup(data_dir, options, finder, enter)
         return RefuseDecision(
             f"{data_dir} belongs to mesh {stored.mesh_id}, but the given key is for mesh {given.mesh_id}. "
+            f"Only an unused node can change its mesh, and this one has had {', '.join(uses)}. "
             "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
         )
     if isinstance(token, OneTimeToken):
@@ -115,7 +122,9 @@ async def _decide_keyless_startup(
             "To start a new mesh, use another --data-dir."
         )
     if options.mdns and (adverts := await finder(MDNS_SEARCH_SECONDS)):
-        where = ", ".join(sorted({f"{advert.join} (mesh {advert.mesh})" for advert in adverts})[:5])
+        from node.membership.hints import describe_meshes  # it imports zeroconf
+
+        where = describe_meshes(adverts) or "its advert is malformed"
         return RefuseDecision(
             f"there is already a mesh on this network: {where}. No new one was started. {REMEDY} "
             "To start a separate mesh anyway, use --no-mdns."

@@ -159,6 +159,7 @@ class MdnsDiscovery:
         self._service = service
         self._known = known
         self._name = f"{node}.{service}"
+        self.adverts: dict[str, MdnsAdvert] = {}
 
     async def run(self, propose: ProposeAddresses) -> None:
         while (zeroconf := open_zeroconf(split_address(self._me.join)[0])) is not None:
@@ -181,6 +182,7 @@ class MdnsDiscovery:
                 propose(*addresses)
 
         browser = MdnsBrowser(zeroconf, self._service, propose_if_peer, own=self._name, known=self._known)
+        self.adverts = browser.adverts
         try:
             await self._register_service(zeroconf)
             while list_local_addresses(socket.AF_INET) == interfaces:

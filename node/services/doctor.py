@@ -178,7 +178,16 @@ class DoctorService(Service):
         """Check the ports, clocks, disks and versions of all live nodes. Each finding has a remedy."""
         results = await asyncio.gather(*map(self._fetch_examination, sorted(self.host.core.ownership.get_live_nodes())))
         examined = [result for result in results if isinstance(result, Examination)]
-        return [*(result for result in results if isinstance(result, Diagnosis)), *diagnose_nodes(examined)]
+        unexamined = [result for result in results if isinstance(result, Diagnosis)]
+        return [*unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+
+    def _diagnose_network(self) -> Iterator[Diagnosis]:
+        """Yield this node's hints. They are warnings only while it is the only member."""
+        is_alone = len(self.host.roster.list_entries()) == 1
+        for hint in self.host.hints:
+            yield Diagnosis(
+                check="network", state="warning" if is_alone else "good", what=hint.what, remedy=hint.remedy
+            )
 
     async def _fetch_examination(self, node: NodeId) -> Examination | Diagnosis:
         name = self.host.core.ownership.members[node].meta.name

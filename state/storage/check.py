@@ -24,7 +24,7 @@ from state.storage.archive import (
     verify_checksum,
 )
 from state.storage.cipher import is_encrypted
-from state.storage.log import HEADER_SIZE, Log
+from state.storage.log import EMPTY_FILE_BYTES, HEADER_SIZE, Log
 from state.storage.log_files import find_missing_files
 
 SNAPSHOT_NAME = ""
@@ -162,6 +162,20 @@ def describe_damage(folder: Path, archive: Path) -> Iterator[str]:
                 yield f"{path} is damaged from byte {offset} to {end}"
     for slot, batch, reason in audit_archive(archive, (-1, ""), -1).damaged:
         yield f"{archive} is damaged at slot {slot} {batch}: {reason}"
+
+
+def has_stored_state(folder: Path, archive: Path) -> bool:
+    """Check whether a stopped node's log or archive holds anything. Damage counts as state. Needs no key."""
+    sizes = Log(folder).get_file_sizes().values()
+    if any(size > EMPTY_FILE_BYTES for size in sizes) or find_missing_files(folder, HEADER_SIZE):
+        return True
+    if not archive.exists():
+        return False
+    try:
+        with closing(sqlite3.connect(f"{archive.absolute().as_uri()}?mode=ro", uri=True)) as db:
+            return db.execute("select 1 from base union all select 1 from archived").fetchone() is not None
+    except sqlite3.DatabaseError:
+        return True
 
 
 def _is_torn_write(log: Log, number: int, offset: int) -> bool:

@@ -37,6 +37,8 @@ _FILE_HEADER = struct.Struct("<6sHQ")
 _HEADER_CHECKSUM = struct.Struct("<Q")
 HEADER_SIZE = _FILE_HEADER.size + _HEADER_CHECKSUM.size
 _RECORD = struct.Struct("<IBQ")
+EMPTY_FILE_BYTES = HEADER_SIZE + _RECORD.size
+"""The size of a file that was closed without an envelope."""
 
 ENVELOPE = 1
 CLOSED = 2

@@ -40,6 +40,8 @@ def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
         if len({node.name for node in answer.nodes}) == len(answer.nodes):
             rows = [{**row, "id": None} for row in rows]
         print(format_table(rows, colour=should_use_colour()))
+        for hint in answer.hints:
+            print(sanitize_text(f"hint: {hint.what}; {hint.remedy}"))
     else:
         print_result(answer, rows, output)
     for warning in answer.warnings:

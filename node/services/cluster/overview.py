@@ -156,6 +156,7 @@ class ClusterOverview:
             as_of=format_timestamp(read_wall_ms()),
             warnings=list(map(format_concern, health.concerns)),
             health=health,
+            hints=list(self._host.hints),
         )
 
     def has_all_stewards(self) -> bool:

@@ -102,7 +102,8 @@ async def test_seeds_without_a_key_are_refused(tmp_path: Path) -> None:
     assert load_cluster_key(tmp_path) is None
 
 
-async def test_a_directory_of_another_mesh_is_refused(tmp_path: Path) -> None:
+async def test_a_used_directory_of_another_mesh_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "access").touch()
     other = generate_cluster_key()
     store_cluster_key(tmp_path, other)
     answer = await decide_startup(tmp_path, JoinOptions(join=TOKEN), FakeMdnsSearch())
@@ -141,6 +142,7 @@ async def test_a_one_time_token_is_redeemed_once_and_then_ignored(tmp_path: Path
         start = await decide_startup(tmp_path, JoinOptions(join=once.to_text()), FakeMdnsSearch(), enter)
         assert start == StartDecision(KEY, addresses=once.addresses)
     assert entered == [once]
+    (tmp_path / "access").touch()
     foreign = OneTimeToken(once.addresses, once.secret, once.server_key, generate_cluster_key().mesh_id)
     assert isinstance(
         await decide_startup(tmp_path, JoinOptions(join=foreign.to_text()), FakeMdnsSearch(), enter), RefuseDecision

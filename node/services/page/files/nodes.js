@@ -17,6 +17,10 @@ export const renderConcerns = (concerns) => concerns.map(({ id, what, since, eff
     h('p', null, h('strong', null, prose(capitalize(what))), since && h('span.quiet', null, ' for ', lasting(since))),
     h('p', null, [effect, remedy].filter(Boolean).map((text) => prose(`${capitalize(text)}. `)))));
 
+/** Show what the node notices on its network, such as other meshes. */
+export const renderHints = ({ hints = [] }) => hints.map(({ id, what, remedy }) =>
+  h('div.notice.info', { 'data-key': id }, [what, remedy].map((text) => h('p', null, prose(`${capitalize(text)}.`)))));
+
 const forgetNode = async (node, path) => {
   const question = `Forget ${node.name}? Other nodes replace its copies now. If it comes back, it joins again.`;
   if (!(await confirmed(question, 'Forget it'))) return;
@@ -109,6 +113,7 @@ export const nodes = async ({ mesh, query }) => {
       !mesh.sites && renderAddButton(),
       !mesh.tenant && button('Add a node', explainJoining, { role: 'admin' })),
     renderConcerns(judgeNodes(mesh).concerns),
+    renderHints(mesh),
     regions.map((region) => renderRegion(region, all.filter((node) => node.region === region), placements, mesh)),
     renderFailover(chosen, all, placements),
   ];

@@ -5,7 +5,7 @@ import { renderAlertHeadline } from './alerts.js';
 import { get, taskPath } from './api.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
-import { renderConcerns } from './nodes.js';
+import { renderConcerns, renderHints } from './nodes.js';
 import { renderTemporarySettings } from './settings.js';
 import { bar, card, count, formatError, number, pageTitle, prose, state, table, when } from './show.js';
 import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
@@ -125,7 +125,8 @@ const renderNodes = (mesh) => {
   return card(null,
     renderCardTitle('Nodes', h('a.state', { href: '#/mesh', 'data-state': tone }, label)),
     table([['Node'], ['State'], ['CPU', 'wide'], ['Records/s', 'number']], sickFirst.slice(0, MAX_ROWS).map(toRow)),
-    renderConcerns(concerns));
+    renderConcerns(concerns),
+    mesh.nodes.length === 1 && renderHints(mesh));
 };
 
 const renderOtherAlerts = (alerts) => {
