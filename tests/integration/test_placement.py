@@ -226,9 +226,10 @@ async def test_a_run_leaves_the_node_of_its_sink_when_that_is_paused(
     await client.control_node("b", "pause")
     try:
         await wait_until(is_waiting, "the run waits for a node")
+        # Before the next lease, which would otherwise keep the tiny batches of the low rate.
+        task = await client.update_task("paused", {"limits": {"rate": 1e6}})
     finally:
         await client.control_node("b", "resume")
-    task = await client.update_task("paused", {"limits": {"rate": 1e6}})
     await client.wait([task], timeout=120)
     assert read_rows(copy, "t") == read_rows(source, "t")
     assert await client.list_errors("paused") == []
