@@ -53,6 +53,7 @@ Several plugins share these:
     tunnel     opens connections through an SSH server
     tls        gives the TLS files of a connection to the drivers
     credential_names  decides which names of options, headers and settings hold a credential
+    endpoint_errors  says whether the source or the sink has failed
     masking    hides the values of secrets in text
 
 The contract that plugins implement is `collect_node.plugin`. Everything here may import it, and nothing here imports

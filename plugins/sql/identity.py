@@ -3,6 +3,7 @@
 import contextlib
 
 from collect_node.plugin import PluginContext
+from plugins.endpoint_errors import blame_endpoint
 from plugins.sql.connection import connect_database
 from plugins.table_names import ALL_SCHEMAS, split_name
 
@@ -28,7 +29,8 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
             return is_same_file and _find_file_schema(schema, names[0]) == _find_file_schema(sink_schema, names[1])
     if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
         return False
-    identity = await _identify_table(source, schema, names[0])
+    with blame_endpoint("source"):
+        identity = await _identify_table(source, schema, names[0])
     return bool(identity) and identity == await _identify_table(sink, sink_schema, names[1])
 
 
@@ -42,7 +44,9 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
     sink_url = sink.options.parsed_url
     if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
         return False  # `is_same_table` needs no statement
-    read, written = [await _identify_table(context, context.options.schema, "") for context in (source, sink)]
+    with blame_endpoint("source"):
+        read = await _identify_table(source, source.options.schema, "")
+    written = await _identify_table(sink, sink.options.schema, "")
     if not (read and written):
         return False
     names_schemas = {source.options.schema, sink.options.schema}.isdisjoint({None, ALL_SCHEMAS})

@@ -63,6 +63,7 @@ from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.capabilities import HasReferences, require_capability
+from plugins.endpoint_errors import EndpointUnavailable
 from plugins.registry import format_plugin_error
 from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_schema_changes
@@ -472,6 +473,9 @@ def _describe_result(result: object) -> dict[str, Any]:
 
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
+    if isinstance(error, EndpointUnavailable):
+        endpoint = plugins.spec.source if error.role == "source" else plugins.spec.sink[0]
+        step = f"{error.role} {endpoint['plugin']}"
     fault = classify_error(error, step, plugins.secret_values)
     message = plugins.hide_values(fault.message)
     key = plugins.key

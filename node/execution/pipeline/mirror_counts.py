@@ -17,7 +17,7 @@ import operator
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
-from collect_node.plugin import Batch, Comparable, Permanent, Retryable
+from collect_node.plugin import Batch, Comparable, Permanent
 from collect_node.plugin.changes import CHANGE, RowCount, TableState
 from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.tables import choose_on_delete
@@ -26,6 +26,7 @@ from node.execution.host.change_rules import holds_mirror
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import open_copy
 from node.spec import streams
+from plugins.endpoint_errors import blame_endpoint
 
 RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""
@@ -33,19 +34,11 @@ SAMPLE_ROWS = 1000
 """The rows that a check for an emptied copy counts in a table without new changes."""
 
 
-class MirrorUnavailable(Retryable):
-    """A temporary failure of the sink. It passes through the source, which has asked for a count."""
-
-
 @contextlib.asynccontextmanager
 async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
-    try:
+    with blame_endpoint("sink"):  # its error passes through the source, which has asked for a count
         async with open_copy(plugins, 0) as sink:
             yield sink
-    except Retryable as error:
-        raise MirrorUnavailable(
-            str(error), after=error.after, give_up_after=error.give_up_after, code=error.code
-        ) from error
 
 
 def _deletes_rows(plugins: JobPlugins) -> bool:

@@ -53,7 +53,7 @@ from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.pipeline.mask_keys import bind_solo_keys
 from node.execution.pipeline.mirror_alterations import MirrorAlterations
-from node.execution.pipeline.mirror_counts import MirrorCounts, MirrorUnavailable
+from node.execution.pipeline.mirror_counts import MirrorCounts
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.reserved_names import free_site_field
 from node.execution.pipeline.rewinds import check_rewind
@@ -136,9 +136,6 @@ class Pipeline:
                 return await self._run_attempt()
             except WriterFenced:
                 raise Retryable("another node has written this shard meanwhile", code="conflict") from None
-            except MirrorUnavailable:
-                self._step = self._sinks.step
-                raise
             except PositionMoved:
                 before = self._sinks.positions
                 await self._roll_back()

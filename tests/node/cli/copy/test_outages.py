@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from redis import Redis
+from yarl import URL
 
 from node.cli.copy.copier import _has_other_settings
 from node.spec.edits import apply_spec_changes
@@ -45,6 +46,7 @@ async def test_a_follower_outlasts_an_outage_of_each_end_and_names_it(postgresql
                 run_psql(shop, f"INSERT INTO tags VALUES ('{role}')")
                 wait_for(lambda: run_psql(mirror, "TABLE tags ORDER BY 1") == run_psql(shop, "TABLE tags ORDER BY 1"))
                 assert f"retrying: {role}" in LOG.read_text()[offset:]
+            assert f"sink: cannot connect to the server {URL(source.url).host_port_subcomponent}" not in LOG.read_text()
         assert "must load all tables again; to avoid that, add --keep-slot" in LOG.read_text()
 
     async with Relay(shop) as source, Relay(mirror) as sink:
