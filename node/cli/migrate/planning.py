@@ -17,6 +17,7 @@ from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
 from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.server import ServerDatabase
 from plugins.sql.writing.sink import is_table_name
 from plugins.sql.writing.writer import is_column_name
 from plugins.structure.inventory import choose_schema, quote_table
@@ -101,6 +102,7 @@ async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list
 
 def _find_invalid_names(sink: Database, tables: Sequence[TablePair]) -> Iterator[Finding]:
     """Report the tables and columns whose names the load would refuse."""
+    assert isinstance(sink, ServerDatabase)
     for table in tables:
         names = [] if is_table_name(table.sink, sink.settings.url.dialect) else [f"the table {table.sink!r}"]
         names += [f"the column {name!r}" for name in table.columns if not is_column_name(name)]
