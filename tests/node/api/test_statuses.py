@@ -25,6 +25,9 @@ IMPOSSIBLE_STATUSES = {
     ("reset_state", 413): "only a retry carries dead letters",
     ("discard_dead_letters", 413): "only a retry carries dead letters",
     ("delete_task", 413): "only a retry carries dead letters",
+    ("reset_state", 422): "only an edit has rules for streams to compare",
+    ("discard_dead_letters", 422): "only an edit has rules for streams to compare",
+    ("delete_task", 422): "only an edit has rules for streams to compare",
     ("plan_edit", 412): "its check of the edit names no revision",
     ("plan_edit", 507): "its check of the edit writes nothing",
 }
