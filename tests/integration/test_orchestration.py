@@ -23,7 +23,7 @@ from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_for_end, wait_until
 from tests.waiting import HANG_TIMEOUT
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
 PROGRAMS = '[exec.programs]\nsh = ["sh", "-c"]\ndbt = ["true"]\n'
 ONCE = {"retry": {"attempts": 1}}
@@ -184,7 +184,6 @@ async def test_a_cycle_is_refused_with_its_path(node: RunningNode, client: Async
 # ---- steps
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["full", "incremental", "range", "streams", "solo"])
 async def test_a_retry_repeats_the_steps_but_not_the_load(node: RunningNode, client: AsyncClient, kind: str) -> None:
     name, file = f"retry-{kind}", node.root / f"{kind}.db"

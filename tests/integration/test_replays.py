@@ -10,7 +10,7 @@ from collect_node import AsyncClient, ProblemError
 from tests.plugins.sample_data import read_published_jsonl, read_sqlite_table
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
 SPEC: dict[str, Any] = {
     "name": "l",

@@ -31,7 +31,7 @@ from tests.integration.destinations import (
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
 SERVERS = {
     "s3": BucketDestination,

@@ -36,7 +36,7 @@ from tui.watcher import MeshWatcher
 
 __all__ = ["node"]
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.slow, pytest.mark.core]
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
 EDIT: dict[str, Any] = {"transform": [{"plugin": "fields", "set": {"note": "edited"}}]}
 

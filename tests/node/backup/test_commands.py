@@ -15,6 +15,8 @@ from node.core.task_view import format_timestamp
 from tests.node.backup.conftest import CliRunner
 from tests.waiting import block_until
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 RESTORE = "backup restore backup --identity key"
 
 

@@ -20,6 +20,8 @@ from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
 from tests.waiting import HANG_TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 LINES = """\
 {"n": 0, "who": "ann", "at": "2001-01-01"}
 {"n": 1, "who": "bob", "at": "2001-01-01"}
@@ -275,7 +277,6 @@ async def test_the_warning_about_a_failed_sweep_ends_with_its_cause(tmp_path: Pa
             assert not list(service.list_warnings())
 
 
-@pytest.mark.slow
 def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> None:
     def run(rows: int, context: str) -> None:
         collect.write_rows("aged", rows)

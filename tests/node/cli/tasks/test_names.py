@@ -33,7 +33,7 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.waiting import HANG_TIMEOUT, block_until
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.slow, pytest.mark.core]
 
 SECRET = "private"
 MASK = {"plugin": "fields", "mask": {"email": "redact"}}
@@ -230,7 +230,6 @@ def test_a_value_that_is_left_out_before_the_mask_is_not_quoted(origin: Origin) 
     assert SECRET not in told
 
 
-@pytest.mark.slow
 @for_kinds("csv", "http", *DATABASES)
 def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> None:
     origin.write_task(transform=[MASK])
@@ -247,7 +246,6 @@ def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> No
     assert origin.select("email, backup") == [("***", f"{SECRET}-1"), ("***", f"{SECRET}-2")]
 
 
-@pytest.mark.slow
 @for_kinds("sqlite")
 @pytest.mark.parametrize("step", [MASK, {"plugin": "fields", "keep": ["id", "city"]}], ids=["mask", "keep"])
 def test_swapped_names_stop_a_table_until_they_are_accepted(origin: Origin, step: dict[str, Any]) -> None:
@@ -271,7 +269,6 @@ def test_swapped_names_stop_a_table_until_they_are_accepted(origin: Origin, step
     assert "now has email before city" in origin.run(fails=True)
 
 
-@pytest.mark.slow
 @for_kinds(*KINDS)
 def test_a_renamed_column_never_empties_a_filtered_copy(origin: Origin) -> None:
     origin.write_task(transform=[{"plugin": "fields", "where": "email <> ''"}])
@@ -392,7 +389,6 @@ def add_row(origin: Origin, number: int) -> None:
     origin.execute(f"INSERT INTO cities (id) VALUES ({number})")
 
 
-@pytest.mark.slow
 @for_kinds("sqlite", "postgresql-changes")
 def test_another_mask_key_stops_a_table_until_it_is_restored_or_refreshed(origin: Origin) -> None:
     origin.write_table(build_rows(), "cities")
@@ -420,7 +416,6 @@ def test_another_mask_key_stops_a_table_until_it_is_restored_or_refreshed(origin
     assert origin.select("email") == list_hashes("third key", 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["replace", "append", "upsert"])
 def test_another_mask_key_stops_a_full_run_only_if_it_keeps_rows(origin: Origin, mode: str) -> None:
     sink = {"plugin": "sql", "path": f"{origin.name}/copy.db", "table": "{stream}", "mode": mode}
@@ -434,7 +429,6 @@ def test_another_mask_key_stops_a_full_run_only_if_it_keeps_rows(origin: Origin,
     assert origin.select("email") == list_hashes("second key", 2)
 
 
-@pytest.mark.slow
 def test_a_mask_key_stays_bound_between_copies_and_after_their_handover(origin: Origin, mesh: RunningNode) -> None:
     def copy(key: str, *options: str, code: int = OK) -> str:
         arguments = [f"{origin.name}/source.db", f"{origin.name}/copy.db", "--table=people", "--incremental=id"]
@@ -493,7 +487,6 @@ def test_a_dead_letter_shows_no_hidden_value_and_replays_the_stored_one(origin: 
     assert origin.select("id, email") == [(1, ""), (2, "***1234")]
 
 
-@pytest.mark.slow
 def test_a_column_that_is_renamed_during_a_run_is_not_split(origin: Origin) -> None:
     origin.execute(
         "WITH RECURSIVE n(id) AS (SELECT 3 UNION ALL SELECT id + 1 FROM n WHERE id < 40000) "
@@ -513,7 +506,6 @@ def test_a_column_that_is_renamed_during_a_run_is_not_split(origin: Origin) -> N
         origin.select("id")
 
 
-@pytest.mark.slow
 def test_a_first_run_without_end_holds_back_a_renamed_field(origin: Origin, redis: str) -> None:
     origin.options = {"plugin": "redis-stream", "url": redis, "key": origin.name, "idle_timeout": "never"}
     sink = {"plugin": "sql", "path": f"{origin.name}/copy.db", "table": "people"}

@@ -16,6 +16,8 @@ from node.cli.failures import FAILED, OK, PARTLY, USAGE
 from tests.node.running import RunningNode
 from tests.plugins.sample_data import read_published_jsonl
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 SHOP = """
 CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL, at INTEGER);
 CREATE TABLE items (order_id INTEGER, line INTEGER, qty INTEGER, at INTEGER, PRIMARY KEY (order_id, line));
@@ -250,7 +252,6 @@ def test_a_replay_keeps_types_and_digits(shop: Shop, mode: str) -> None:
     assert [row | {"n": 0} for row in shop.select("t")] == [row | {"n": 0} for row in shop.select("t", "shop.db")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ['table = "t"', 'schema = "main"'])
 def test_a_task_that_starts_over_drops_the_dead_letters_that_it_has_read_again(shop: Shop, source: str) -> None:
     shop.execute(ODD_ROW)
@@ -403,7 +404,6 @@ def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest
     assert "out/{stream}" in shop.collect("submit task.toml --plan")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sink", ["parquet", "jsonl"])
 @pytest.mark.parametrize("source", ['schema = "main"', 'table = "orders"'])
 def test_late_rows_reach_files_once_with_their_load_time(shop: Shop, sink: str, source: str) -> None:

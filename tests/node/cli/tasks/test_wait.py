@@ -20,6 +20,8 @@ from tests.node.cli.test_commands import (
 )
 from tests.node.running import RunningNode
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 
 @pytest.fixture
 def client(mesh: RunningNode) -> Iterator[Client]:

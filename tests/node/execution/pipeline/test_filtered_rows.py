@@ -13,6 +13,8 @@ from tests.node.execution.pipeline.real_jobs import query_sqlite, use_fields
 from tests.node.running import RunningNode, wait_until_ready
 from tests.waiting import HANG_TIMEOUT
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 CODE = """\
 import pyarrow as pa
 import pyarrow.compute as pc

@@ -32,6 +32,8 @@ from node.services.sites.records import SiteRecord
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.sites.caller import SiteCaller, build_task, get_code, join_site
 
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
 EVERY_TABLE = {"plugin": "sql", "connection": "till", "schema": "public"}
 
 
