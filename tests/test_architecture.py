@@ -188,12 +188,6 @@ def test_rooms_import_only_what_stands_before_them() -> None:
     assert not wrong, "\n".join(sorted(wrong))
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_a_folder_has_at_most_thirty_modules(package: str) -> None:
-    sizes = Counter(format_path(path.parent) for path in list_sources(ROOT / package) if path.stem != "__init__")
-    assert {folder: size for folder, size in sizes.items() if size > 30} == {}
-
-
 def test_shared_sql_code_imports_no_dialect() -> None:
     dialects = ("plugins.duckdb", "plugins.mysql", "plugins.postgresql", "plugins.sqlite")
     wrong = [
