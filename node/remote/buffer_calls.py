@@ -13,7 +13,7 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
 
     `task`: the id in the main mesh. `local_task`, `generation`, `run`: those of the site's own task.
     `definition`: the generation of the assignment, and the hash of the stream's settings.
-    `keeps_rows`: see `JobPlugins.keeps_deleted_rows`.
+    `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
     """
 
     task: str

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from collect_node import AsyncClient
 from collect_node.plugin import Retryable
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.execution.pipeline.progress import ShardProgress
 from node.problems import Refused, build_refusal
 from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters

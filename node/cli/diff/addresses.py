@@ -113,11 +113,8 @@ async def open_companion(
 
         def build_plugins(shard: ShardPlan | None) -> JobPlugins:
             key = JobKey("diff", "diff", "shard", shard.key) if shard else JobKey("diff", "diff", "plan")
-            own = JobPlugins(
-                replace(companion, key=key, plan=shard), dataclasses.replace(plugins.process_host, ask=answer_call)
-            )
-            own.secret_values = plugins.secret_values
-            return own
+            host = dataclasses.replace(plugins.process_host, ask=answer_call)
+            return JobPlugins(replace(companion, key=key, plan=shard), host, plugins.credentials.used)
 
         yield build_plugins
 
@@ -130,7 +127,9 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
         async def run_job(shard: ShardPlan | None) -> dict[str, Any]:
             own = build_plugins(shard)
             return await DiffJob(
-                own, lambda _: None, lambda error, step: classify_error(error, step, own.secret_values).message
+                own,
+                lambda _: None,
+                lambda error, step: classify_error(error, step, own.credentials.secret_values).message,
             ).run()
 
         parts = [(shard.key, (await run_job(shard))["position"]) for shard in (await run_job(None))["plans"]]
@@ -145,10 +144,10 @@ async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     """Decide the keys and the destinations of the streams as a copy does."""
     source = await plugins.create_source()
     try:
-        if collects_several_streams(plugins, source):
+        if collects_several_streams(plugins.facts, source):
             plans = await RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False)).choose_streams(source)
         else:
-            plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).job.stream])]
+            plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream])]
     finally:
         await source.shutdown()
     return {plan.name: StreamState(plan, published="copy") for plan in plans if not plan.status}

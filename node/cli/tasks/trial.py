@@ -148,7 +148,8 @@ async def open_job(
     """
     from node.execution.host.grants import Grants
     from node.execution.host.plugin_context import PluginCounters
-    from node.execution.host.plugins import JobPlugins, PluginHost
+    from node.execution.host.plugin_host import PluginHost
+    from node.execution.host.plugins import JobPlugins
     from node.execution.host.programs import list_programs
     from node.execution.host.roots import build_roots
     from node.execution.host.sandbox import Sandboxes
@@ -181,7 +182,7 @@ async def open_job(
         try:
             yield plugins
         except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-            fault = classify_error(error, step, plugins.secret_values)
+            fault = classify_error(error, step, plugins.credentials.secret_values)
             location = "" if fault.expected else f"\n  at {locate_error(error)}"
             raise CommandError(sanitize_text(fault.message) + location) from None
     finally:

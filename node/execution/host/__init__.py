@@ -6,6 +6,10 @@
     checkpoints        encrypts what a sink stores of positions and cursors, if the task hides a field
     records            reads single values and first records of batches in any form
     dead_letters       collects rejected records and fails a shard that has too many; replays them
+    plugin_host        what a process provides for all its jobs
+    facts              what follows from a job and its task alone; it never changes
+    credentials        the connections and secrets that a job has read
+    notices            the warnings, alerts and log lines of a job
     plugins            creates and initializes the plugins that a task names
     plugin_context     what a plugin can use: rate limit, counters, named locks
     plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them

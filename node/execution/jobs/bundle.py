@@ -25,8 +25,10 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl, StopReason
-from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_fields
 from node.execution.pipeline.empty_input import replaces_rows
@@ -38,10 +40,10 @@ from plugins.json_batches import to_json_batch
 _EMPTY_BATCH = Batch("", [], None, None)
 
 
-def can_skip_pipeline(plugins: JobPlugins, host: PluginHost) -> bool:
+def can_skip_pipeline(facts: JobFacts) -> bool:
     """Check whether a job of this shape can run without a pipeline."""
-    acknowledges = host.registry.get_source(plugins.source).acknowledges
-    return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
+    acknowledges = facts.registry.get_source(facts.source).acknowledges
+    return len(facts.spec.sink) == 1 and not facts.spec.transform and facts.replayable and not acknowledges
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
@@ -75,17 +77,17 @@ class BundleRun:
         self.current: JobKey | None = None
         self.control = JobControl()
         self.plugins = plugins = JobPlugins(bundle.first, host)
-        self._source_class = host.registry.get_source(plugins.source)
+        self._source_class = host.registry.get_source(plugins.facts.source)
         self._shape = SpecShape(bundle.first.spec, self._source_class)
         self._sink_class, self._sink_setup = plugins.prepare_sink(0)
         self._source_setup = plugins.prepare_source()[1]
-        self._sink_context = plugins.build_sink_context(0)
+        self._sink_context = plugins.facts.build_sink_context(0)
         self._collect_context = plugins.build_collect_context(self._source_class, None)
-        self._run_summary = plugins.build_summary(0, ("0",), 0)
+        self._run_summary = plugins.facts.build_summary(0, ("0",), 0)
         self._committed = _EMPTY_BATCH
         self._turn_started = self._host.monotonic()
         self._is_verifiable = issubclass(self._sink_class, Verifiable)
-        self._replaces_rows = replaces_rows(plugins, 0) and plugins.get_sink_traits(0).has(Verifiable)
+        self._replaces_rows = replaces_rows(plugins.facts, 0) and plugins.facts.get_sink_traits(0).has(Verifiable)
         self._done = defaultdict[tuple[int, int], list[JobKey]](list)
         self._left: list[JobKey] = []
 
@@ -125,7 +127,7 @@ class BundleRun:
         return None
 
     async def _run_member(self, key: JobKey, stream: str, options: Any) -> JobReport | None:
-        self.current = self.plugins.key = key
+        self.current = self.plugins.notices.key = key
         self._committed = _EMPTY_BATCH
         control = self.control
         try:
@@ -142,7 +144,7 @@ class BundleRun:
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
-            step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+            step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
             return self._build_final_report(key, **build_failure_fields(error, step, self.plugins, self._host))
         if control.stop_reason is not None:
             return self._build_final_report(key, state="done")
@@ -167,8 +169,8 @@ class BundleRun:
                 return False
             if batch is not _EMPTY_BATCH:
                 is_ready = sink.typed or not batch.schema.fields  # each call here counts, for empty tasks
-                await sink.write(batch if is_ready else to_json_batch(batch, self.plugins.count_changed_values))
-                if self.plugins.take_notices() is not None:
+                await sink.write(batch if is_ready else to_json_batch(batch, self.plugins.notices.count_changed_values))
+                if self.plugins.notices.take_notices() is not None:
                     return False
                 self.control.shielded = True
                 await sink.commit(None, Checkpoint(batch.end))
@@ -208,7 +210,7 @@ class BundleRun:
     def _build_final_report(self, key: JobKey, **fields: Any) -> JobReport:
         batch = self._committed
         counts = JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes)
-        return JobReport(key=key, token=self.plugins.job.token, position=batch.end, counts=counts, **fields)
+        return JobReport(key=key, token=self.plugins.facts.job.token, position=batch.end, counts=counts, **fields)
 
 
 async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:

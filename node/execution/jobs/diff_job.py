@@ -55,7 +55,7 @@ class DiffJob:
         self, plugins: JobPlugins, emit: Callable[[JobReport], None], describe_error: Callable[[Exception, str], str]
     ) -> None:
         self._plugins = plugins
-        self._job = plugins.job
+        self._job = plugins.facts.job
         self._emit = emit
         self._describe_error = describe_error
         self._rows: StreamRows | None = None
@@ -89,7 +89,7 @@ class DiffJob:
         findings = {DIFFERENT: result.remaining, REPAIRED: result.repaired, NOT_COMPARED: int(bool(result.error))}
         label = " at ".join(filter(None, (name, site)))
         changed = {f"{label}: {cause}": (count, "", False) for cause, count in findings.items() if count}
-        position = mask_record(msgspec.to_builtins(result), self._plugins.secret_values)
+        position = mask_record(msgspec.to_builtins(result), self._plugins.credentials.secret_values)
         return {"state": "done", "position": position, "counts": JobCounts(read=self._read, changed=changed)}
 
     def _count_rows(self, count: int) -> None:
@@ -113,7 +113,7 @@ class DiffJob:
     @contextlib.asynccontextmanager
     async def _open_stream(self, subject: Subject, name: str, index: int) -> AsyncIterator[StreamRows]:
         self._rows = None
-        if self._job.plan is not None or not subject.build_plugins().captures_changes:
+        if self._job.plan is not None or not subject.build_plugins().facts.captures_changes:
             await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
             if isinstance(subject, SiteSubject):
@@ -130,14 +130,14 @@ class DiffJob:
         subject = Subject(self._plugins)
         await subject.refresh()
         plugins = subject.build_plugins()
-        if reason := explain_incomparable(plugins.registry.get_source(plugins.source)):
+        if reason := explain_incomparable(plugins.facts.registry.get_source(plugins.facts.source)):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
-        parts = await (self._plan_streams(subject) if plugins.spec.sites is None else self._plan_sites(subject))
+        parts = await (self._plan_streams(subject) if plugins.facts.spec.sites is None else self._plan_sites(subject))
         size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
         return tuple(ShardPlan(key=key, end={**end, "bytes": size}) for key, end in parts.items())
 
     async def _plan_streams(self, subject: Subject) -> dict[str, dict[str, Any]]:
-        sinks = range(len(subject.build_plugins().spec.sink))
+        sinks = range(len(subject.build_plugins().facts.spec.sink))
         parts = {}
         for name, index in itertools.product(await _select_streams(subject), sinks):
             cuts = []
@@ -244,8 +244,10 @@ async def _select_streams(subject: Subject) -> list[str]:
     """List the streams that the comparison is about. Raises Permanent for a pattern without a match."""
     plugins = subject.build_plugins()
     patterns = subject.comparison.streams
-    label = streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source))
-    names = [name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.spec, name).skip]
+    label = streams.get_stream_label(plugins.facts.spec.source, plugins.facts.registry.get_source(plugins.facts.source))
+    names = [
+        name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
+    ]
     for pattern in patterns:
         if not any(streams.matches_stream(pattern, name or label) for name in names):
             known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
@@ -311,14 +313,14 @@ def _add_differences(
 
 def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, rejection: str) -> Iterator[str]:
     task = subject.task
-    spec = rows.plugins.spec
+    spec = rows.plugins.facts.spec
     if result.rejected:
         yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
     names = {"", result.name, rows.context.stream} if result.name else task.dead_letters
     if result.remaining and (letters := sum(task.dead_letters.get(name, 0) for name in names)):
         yield f"it has {format_count(letters, 'dead letter')}, which may explain differences; see `collect task errors`"
     if result.remaining > result.rejected and spec.incremental is None:
-        if not rows.plugins.captures_changes:
+        if not rows.plugins.facts.captures_changes:
             when = f" ({task.copied_at[:19]}Z)" if task.copied_at else ""
             yield f"changes of the source since the last copy{when} count as differences"
         elif not subject.can_catch_up:

@@ -156,11 +156,13 @@ class RowChecker:
             candidate.has_changed = False
         while pending:
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
-            repeats = rows.plugins.captures_changes and not all(candidate.has_changed for candidate in pending.values())
+            repeats = rows.plugins.facts.captures_changes and not all(
+                candidate.has_changed for candidate in pending.values()
+            )
             cheap_samples = SAMPLES * (CATCH_UPS if repeats else 1)
             if samples >= (cheap_samples if is_cheap else 1 + 3 * is_busy):
                 return
-            if rows.plugins.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
+            if rows.plugins.facts.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
                 await self._subject.catch_up(time.time() if is_live else began)
             await asyncio.sleep(SAMPLE_SECONDS)
@@ -190,7 +192,7 @@ class RowChecker:
 
     async def lacks_columns(self) -> bool:
         """Check whether the copy still lacks a column after the task has caught up."""
-        if not self._rows.plugins.captures_changes:
+        if not self._rows.plugins.facts.captures_changes:
             return True
         await self._subject.catch_up(time.time())
         self._rows.copy = await self._rows.sink.describe_copy(self._rows.context)

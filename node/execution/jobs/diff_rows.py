@@ -68,8 +68,8 @@ class StreamRows:
         self.rejected = (0, "")
         self.has_duplicate_keys = False
         self.step = ""
-        self._source_step = f"source {plugins.source}"
-        self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
+        self._source_step = f"source {plugins.facts.source}"
+        self._sink_step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
         self._published_run = ""
 
@@ -77,21 +77,21 @@ class StreamRows:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
         await self.open_source(stack)
         plugins = self.plugins
-        table = plugins.spec.sink[self._index]
-        if streams.has_placeholder(table) and not plugins.captures_changes:
+        table = plugins.facts.spec.sink[self._index]
+        if streams.has_placeholder(table) and not plugins.facts.captures_changes:
             self.step = ""
             raise Permanent("the task collects its streams as one, and its sink separates them", code="not-comparable")
         self.step = self._sink_step
-        if obstacle := explain_incomparable_sink(table, plugins.registry, changes=plugins.captures_changes):
+        if obstacle := explain_incomparable_sink(table, plugins.facts.registry, changes=plugins.facts.captures_changes):
             raise Permanent(obstacle, code="not-comparable")
         sink = await plugins.create_sink(self._index)
         stack.push_async_callback(sink.shutdown)
         self.sink = require_capability(sink, Comparable)
         self.context = CopyContext(
-            task=plugins.job.key.task, stream=plugins.stream or self._name, key=self.key, mode=self.mode,
-            changes=plugins.captures_changes,
+            task=plugins.facts.job.key.task, stream=plugins.facts.stream or self._name, key=self.key, mode=self.mode,
+            changes=plugins.facts.captures_changes,
         )  # fmt: skip
-        repeats_rows = self.mode == "append" and plugins.job.mode == "full"
+        repeats_rows = self.mode == "append" and plugins.facts.job.mode == "full"
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
         await self._find_mask_keys()
         self.step = ""
@@ -107,13 +107,13 @@ class StreamRows:
         """Connect to the source only, and set the attributes that describe its rows."""
         plugins = self.plugins
         task = self._subject.task
-        steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, self._name).transform]
-        self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
-        load_ms = task.load_ms or plugins.job.load_ms  # now() means what it meant in the last run
-        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.job, load_ms=load_ms)))
-        stream = plugins.stream or self._name
-        is_full = plugins.job.mode == "full"
-        self.mode = plugins.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
+        steps = [*plugins.facts.spec.transform, *streams.merge_stream_rules(plugins.facts.spec, self._name).transform]
+        self._steps = [streams.bind_transform(plugins.facts.registry, table) for table in steps]
+        load_ms = task.load_ms or plugins.facts.job.load_ms  # now() means what it meant in the last run
+        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.facts.job, load_ms=load_ms)))
+        stream = plugins.facts.stream or self._name
+        is_full = plugins.facts.job.mode == "full"
+        self.mode = plugins.facts.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
         knows_start = is_full and self.mode == "replace" and bool(task.load_ms)
         self.ignored = streams.list_run_fields(stream, self._steps, knows_start=knows_start)
         self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
@@ -126,14 +126,14 @@ class StreamRows:
     async def _choose_key(self) -> None:
         """Use the key of the sink, or else the primary key of the source."""
         plugins = self.plugins
-        if plugins.captures_changes:
+        if plugins.facts.captures_changes:
             async with contextlib.aclosing(self._read_source_batches(ALL_ROWS, records=1)) as batches:
                 first = await anext(batches)
             described = Stream(name=first.stream, schema=first.schema)
             own = (await self._transform_batch(first, DeadLetters("", secrets=set()))).schema.key
         else:
             described = await self.source.describe_stream(self._name)
-            own = plugins.spec.sink[self._index].get("key", ())
+            own = plugins.facts.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if {*own} in ({*traced}, set()) else own
         # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
@@ -147,7 +147,7 @@ class StreamRows:
     @property
     def _reader(self) -> ReadsRows | None:
         """The source, if the comparison can read it without `plan` and `collect`."""
-        return self.source if isinstance(self.source, ReadsRows) and self.plugins.job.mode != "range" else None
+        return self.source if isinstance(self.source, ReadsRows) and self.plugins.facts.job.mode != "range" else None
 
     @property
     def _counter(self) -> ReadsByKey | None:
@@ -164,9 +164,9 @@ class StreamRows:
     def _explain_array_columns(self) -> dict[str, str]:
         """Name the columns in which either side has had an array with other bounds."""
         suffix = f": {LOST_BOUNDS}"
-        names = [text.removesuffix(suffix) for text in self.plugins.notices.changed if text.endswith(suffix)]
+        names = [text.removesuffix(suffix) for text in self.plugins.notices.pending.changed if text.endswith(suffix)]
         reason = "some of its arrays do not start at index 1, and only their elements count"
-        return {name.removeprefix(f"{self.plugins.stream_name}."): reason for name in names}
+        return {name.removeprefix(f"{self.plugins.facts.stream_name}."): reason for name in names}
 
     async def _explain_composite_columns(self) -> dict[str, str]:
         """Composite values are compared by position, which proves nothing if the fields differ."""
@@ -175,7 +175,7 @@ class StreamRows:
             return {}
         given = (await require_capability(self.source, ReadsDefinitions).read_definitions()).columns
         stored = (await require_capability(self.sink, ReadsDefinitions).read_definitions()).columns
-        table = streams.fill_stream_name(self.plugins.spec.sink[self._index], self.context.stream)["table"]
+        table = streams.fill_stream_name(self.plugins.facts.spec.sink[self._index], self.context.stream)["table"]
         return explain_other_fields(given.get(self._name) or next(iter(given.values()), []), stored.get(table, []))
 
     async def list_unread_columns(self) -> dict[str, str]:
@@ -212,7 +212,7 @@ class StreamRows:
         those in the same second or on the same day as the cursor, if the field is no more precise.
         """
         task = self._subject.task
-        section = self.plugins.spec.incremental
+        section = self.plugins.facts.spec.incremental
         state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
         if section is None:
             return None
@@ -238,12 +238,14 @@ class StreamRows:
         `is_wide`: if it is given, leave out the rows beyond the cursor; see `_build_cursor_filter`.
         """
         keeps = None if is_wide is None else self._build_cursor_filter(is_wide=is_wide)
-        letters = DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields)
+        letters = DeadLetters(
+            "", secrets=self.plugins.credentials.secret_values, list_hidden=self.plugins.list_hidden_fields
+        )
         reason = ""
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
             async for batch in batches:
                 self._on_read(len(batch.records))
-                if self.plugins.needs_rate_limit:
+                if self.plugins.facts.needs_rate_limit:
                     await self._subject.companion.budget.take(len(batch.records))
                 letters.add_rejected_records(batch, self._source_step)
                 kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
@@ -252,7 +254,7 @@ class StreamRows:
                 letters.uncommitted = []
                 yield transformed
         self.rejected = letters.count, reason
-        self.has_duplicate_keys = self.plugins.has_duplicate_keys
+        self.has_duplicate_keys = self.plugins.notices.has_duplicate_keys
 
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:
@@ -267,7 +269,7 @@ class StreamRows:
         request = replace(context.request, mode="full", hints={"shards": 1})
         if self.source.columnar and not (context.accepts_columns or self._transforms.needed):
             context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
-            context = context if self.plugins.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
+            context = context if self.plugins.facts.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)
         reader = self._reader.read_rows(self._name, selection, context) if self._reader else self._collect(context)
         try:
@@ -281,7 +283,7 @@ class StreamRows:
     async def _collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         """Read all rows as a full run does, or all the ranges that the task has collected."""
         request = context.request
-        section = self.plugins.spec.range
+        section = self.plugins.facts.spec.range
         covered = self._subject.task.covered
         if section is not None and covered:
             whole = Range(field=section.field, from_=covered[0][0], to=covered[-1][1])

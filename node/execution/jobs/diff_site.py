@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import RowSelection
-from node.execution.host.plugins import decode_job_spec
+from node.execution.host.facts import decode_job_spec
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.receiver import make_site_task_id
@@ -46,7 +46,7 @@ class SiteSubject(Subject):
         self.site = site
         self.site_state = calls.SiteTaskState()
         self.spec = decode_job_spec(subject.task.spec)
-        self.rules = SiteRules(self.spec, subject.companion.registry)
+        self.rules = SiteRules(self.spec, subject.companion.facts.registry)
         self._ask = ask
         self._name = ""
 
@@ -124,14 +124,14 @@ class SiteRows(StreamRows):
         site = self._site.site
         source = self._site.source
         run = source.run
-        job = self.plugins.job
+        job = self.plugins.facts.job
         key = replace(job.key, task=make_site_task_id(job.key.task, site))
         section = self._site.spec.incremental
         cursor_field = section.field if section and run.task_mode == "incremental" else ""
         mode: Any = run.task_mode  # the rules have checked it
         stream = StreamPlan(run.stream, run.label, mode=mode, cursor_field=cursor_field) if run.stream else None
         self.plugins = self.plugins.derive_plugins(replace(job, key=key, stream=stream, mode=run.task_mode, site=site))
-        self.plugins.key = job.key  # for logs and alerts
+        self.plugins.notices.key = job.key  # for logs and alerts
         self.key = add_site_to_key(run.key)
         self.mode = run.mode
         self.ignored = source.ignored
@@ -164,7 +164,7 @@ class SiteRows(StreamRows):
                 batch = replace(decode_site_batch(encoded, 1)[0], change=None, removes=False)
                 subject.rules.check_batch(subject.source.run, batch)
                 self._on_read(len(batch.records))
-                if self.plugins.needs_rate_limit:
+                if self.plugins.facts.needs_rate_limit:
                     await subject.companion.budget.take(len(batch.records))
                 yield add_site(replace(batch, stream=self.context.stream), subject.site)
             if not reply.has_more:

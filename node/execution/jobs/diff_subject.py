@@ -33,7 +33,7 @@ class Subject:
 
     def __init__(self, companion: JobPlugins, stream: str | None = None) -> None:
         self.companion = companion
-        self.comparison = read_comparison(companion.spec)
+        self.comparison = read_comparison(companion.facts.spec)
         self.stream = stream
         self._step: int | None = None
         self.synced_at = 0.0
@@ -41,7 +41,7 @@ class Subject:
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         """Read the state of the task. `catch_up`: start a run if it is idle."""
-        job = self.companion.job
+        job = self.companion.facts.job
         ask = self.companion.process_host.ask
         assert ask is not None
         try:
@@ -57,10 +57,10 @@ class Subject:
     def build_plugins(self, stream: str | None = None) -> JobPlugins:
         """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
         task = self.task
-        job = self.companion.job
+        job = self.companion.facts.job
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         job = replace(
-            job, mode=self.companion.derive_plugins(job).spec.mode, plan=None,
+            job, mode=self.companion.derive_plugins(job).facts.spec.mode, plan=None,
             generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip
@@ -73,7 +73,7 @@ class Subject:
         plugins = self.build_plugins()
         source = await plugins.create_source()
         try:
-            is_single = not (plugins.captures_changes or collects_several_streams(plugins, source))
+            is_single = not (plugins.facts.captures_changes or collects_several_streams(plugins.facts, source))
             return [""] if is_single else await source.list_streams()
         finally:
             await source.shutdown()
@@ -84,7 +84,7 @@ class Subject:
         if names and self.stream and self.stream in names.held_back and self.stream not in names.columns:
             reason = "it is new and held back, because the task hides fields; copy it with --accept-new, or skip it"
             raise Permanent(reason, code="not-comparable")
-        if self.build_plugins().captures_changes:
+        if self.build_plugins().facts.captures_changes:
             await self.require_live_table()
             return
         state = self.task.streams.get(self.stream or "")

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from collect_node.plugin import FollowsLog, Permanent, RoutesChanges, Source, TableError, Verifiable, blame_table
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
+from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
@@ -32,7 +33,7 @@ from state.facts import StreamPlan
 class InspectedSink(msgspec.Struct, kw_only=True):
     """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
-    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobPlugins.keeps_deleted_rows`.
+    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     """
 
@@ -110,19 +111,20 @@ class TaskInspector:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._call = InspectJob.from_job(plugins.job)
+        self._facts = plugins.facts
+        self._call = InspectJob.from_job(plugins.facts.job)
         self._faults: list[TableError] = []
-        self.step = f"source {plugins.source}"
+        self.step = f"source {plugins.facts.source}"
 
     async def inspect(self) -> Inspection:
         if self._call.streams:
             return await self._inspect_copies(self._call.streams)
-        if self._plugins.captures_changes:
+        if self._facts.captures_changes:
             return await self._inspect_changes()
         source = await self._plugins.create_source()
         sizes = {}
         try:
-            if not str(self._plugins.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
+            if not str(self._facts.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 await source.check_connection()
             streams = await self._list_streams(source)
             if len(streams) > 1 and self._call.estimate:
@@ -132,15 +134,15 @@ class TaskInspector:
         known = await self._inspect_together(streams)
         inspected = []
         for stream in streams:
-            name = stream.stream_name
+            name = stream.facts.stream_name
             with self._skip_faulty_table(name):
                 sinks = known.get(name) or [
-                    await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))
+                    await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))
                 ]
                 inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
         if self._faults and not inspected:
             raise self._faults[0]
-        return Inspection(inspected, [*self._plugins.notices.warnings])
+        return Inspection(inspected, [*self._plugins.notices.pending.warnings])
 
     @contextlib.contextmanager
     def _skip_faulty_table(self, name: str) -> Iterator[None]:
@@ -156,37 +158,39 @@ class TaskInspector:
         sink_class = find_group_sink(self._plugins)
         if sink_class is None or len(streams) < MIN_STREAMS:
             return {}
-        self.step = f"sink {self._plugins.spec.sink[0]['plugin']}"
+        self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             sinks = {}
             for stream in streams:
-                with self._skip_faulty_table(stream.stream_name):
+                with self._skip_faulty_table(stream.facts.stream_name):
                     sinks[stream] = await stream.create_sink(0)
                     stack.push_async_callback(sinks[stream].shutdown)
             tables = await sink_class.inspect_sinks(
-                self._plugins.job.key.task, [*sinks.values()], lambda content: bool(self._get_fingerprint(content))
+                self._facts.job.key.task, [*sinks.values()], lambda content: bool(self._get_fingerprint(content))
             )
         inspected = {}
         for stream, table in zip(sinks, tables, strict=True):
             if table is not None:
                 is_edited = table.fingerprint not in ("", self._get_fingerprint(table.content))
-                inspected[stream.stream_name] = [_describe_sink(stream, 0, table.content, is_edited=is_edited)]
+                inspected[stream.facts.stream_name] = [
+                    _describe_sink(stream.facts, 0, table.content, is_edited=is_edited)
+                ]
         return inspected
 
     def _get_fingerprint(self, content: SinkContent) -> str:
         return get_fingerprint(content, decode_identity(content.history.identity)) if self._call.compare else ""
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
-        if self._plugins.captures_changes:
+        if self._facts.captures_changes:
             grown = await count_grown_mirrors(self._plugins, self._call.mirrored_rows)
-            if not self._plugins.get_sink_traits(0).has(RoutesChanges):  # only a lake table knows its own rows
+            if not self._facts.get_sink_traits(0).has(RoutesChanges):  # only a lake table knows its own rows
                 return Inspection([], grown=grown)
             shared = await self._inspect_sink(self._plugins, 0)
             return Inspection([_narrow_to_table(shared, plan.name) for plan in plans], grown=grown)
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
-            sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))]
+            sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))]
             inspected.append(InspectedStream(name=plan.name, sinks=sinks))
         return Inspection(inspected)
 
@@ -194,24 +198,24 @@ class TaskInspector:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
         plugins = self._plugins
         source = await self._plugins.create_source()
-        changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
+        changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
         changes = replace(changes, refuses_tables=not self._call.has_begun)
         try:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
-            warnings = [*preview.warnings, *await list_omission_warnings(plugins, source)]
+            warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
         finally:
             await source.shutdown()
         shared = await self._inspect_sink(plugins, 0)
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
         streams = []
-        table = locate_change_sink(plugins.spec, shared.table, plugins.registry)
+        table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
         is_folder = not (changes.interleaves_tables or changes.publishes)
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
             shared.is_edited |= bool(grown)
             return Inspection([InspectedStream(name="", sinks=[shared])], warnings)
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
-            spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
-            narrowed = plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec)))
+            spec = replace(plugins.facts.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
+            narrowed = plugins.derive_plugins(replace(plugins.facts.job, spec=msgspec.json.encode(spec)))
             with self._skip_faulty_table(name):
                 own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
                 history = own.content.history if is_folder else shared.content.history
@@ -224,19 +228,21 @@ class TaskInspector:
 
     async def _list_streams(self, source: Source) -> list[JobPlugins]:
         plugins = self._plugins
-        if not collects_several_streams(plugins, source):
+        if not collects_several_streams(plugins.facts, source):
             return [await narrow_to_only_stream(plugins, source)]
         planner = RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False))
         chosen = await planner.choose_streams(source)
         failed = next((stream for stream in chosen if stream.status == "failed"), None)
         if failed and all(stream.status for stream in chosen):
-            raise Permanent(mask_secrets(f"{failed.name}: {failed.error}", plugins.secret_values), code="stream")
+            raise Permanent(
+                mask_secrets(f"{failed.name}: {failed.error}", plugins.credentials.secret_values), code="stream"
+            )
         return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
 
     async def _inspect_sink(self, plugins: JobPlugins, index: int, *, is_foreign: bool | None = None) -> InspectedSink:
         """`is_foreign`: the answer of the sink that holds the state of this table, if that is another one."""
-        table = plugins.spec.sink[index]
-        task = plugins.job.key.task
+        table = plugins.facts.spec.sink[index]
+        task = plugins.facts.job.key.task
         self.step = f"sink {table['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
@@ -244,11 +250,13 @@ class TaskInspector:
             if is_foreign is not None:
                 content = replace(content, is_foreign=is_foreign)
             identity = decode_identity(content.history.identity)
-            is_edited = self._call.compare and await is_copy_edited(self._plugins, sink, content, identity)
-            copied_rows = self._call.copied_rows.get(plugins.stream_name)
+            is_edited = self._call.compare and await is_copy_edited(
+                self._facts, self._plugins.notices, sink, content, identity
+            )
+            copied_rows = self._call.copied_rows.get(plugins.facts.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)
-            inspected = _describe_sink(plugins, index, content, is_edited=is_edited)
+            inspected = _describe_sink(plugins.facts, index, content, is_edited=is_edited)
             takes_over = self._call.take_over and (inspected.is_always_replaced or not self._call.keeps_rows)
             if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
                 await sink.take_over(task)
@@ -257,15 +265,15 @@ class TaskInspector:
         return inspected
 
 
-def _describe_sink(plugins: JobPlugins, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
-    traits = plugins.get_sink_traits(index)
+def _describe_sink(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
+    traits = facts.get_sink_traits(index)
     return InspectedSink(
-        table=plugins.spec.sink[index],
+        table=facts.spec.sink[index],
         content=content,
         identity=decode_identity(content.history.identity),
         can_replace="replace" in traits.modes,
         can_upsert="upsert" in traits.modes,
-        keeps_rows=plugins.keeps_deleted_rows(index),
+        keeps_rows=facts.keeps_deleted_rows(index),
         is_edited=is_edited,
         is_log=traits.is_log,
     )

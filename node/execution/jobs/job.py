@@ -43,9 +43,11 @@ from node.core.protocol.jobs import (
 )
 from node.execution.host.binding import suggest_name
 from node.execution.host.checkpoints import UNENCRYPTED_WARNING
+from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
-from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
@@ -89,7 +91,7 @@ class JobRun:
 
     def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[JobReport], None]) -> None:
         self.plugins = plugins
-        self.job: Job = plugins.job
+        self.job: Job = plugins.facts.job
         self.control = JobControl()
         self._host = host
         self._emit = emit
@@ -97,7 +99,7 @@ class JobRun:
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
         self._started = self._host.monotonic()
-        timeout = None if self.job.key.kind == "serve" else plugins.spec.limits.timeout
+        timeout = None if self.job.key.kind == "serve" else plugins.facts.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
         self.ran_without_waiting = False
@@ -135,7 +137,7 @@ class JobRun:
         except UNENCODABLE as error:  # without a last report the run would never end
             reason = format_plugin_error(error)
             fault = Permanent(f"faulty plugin: its result cannot be reported ({reason})", code="plugin")
-            self._emit(build_refusal_report(self.job, fault, tuple(self.plugins.secret_values)))
+            self._emit(build_refusal_report(self.job, fault, tuple(self.plugins.credentials.secret_values)))
 
     def on_tick(self, now: float) -> None:
         """Enforce the time limit and report progress. Call it a few times a second. `now`: monotonic seconds."""
@@ -150,7 +152,7 @@ class JobRun:
     async def _dispatch_job(self) -> dict[str, Any]:
         if self.job.key.kind == "serve-source":
             return await self._serve_source()
-        if is_companion(self.plugins.spec):
+        if is_companion(self.plugins.facts.spec):
             return await self._compare_task()
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
@@ -162,7 +164,9 @@ class JobRun:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
-                counts = JobCounts(warnings=self.plugins.notices.warnings, writes=self.plugins.sum_writes())
+                counts = JobCounts(
+                    warnings=self.plugins.notices.pending.warnings, writes=self.plugins.notices.sum_writes()
+                )
                 return {"state": "done", "counts": counts}
             case "steps":
                 return await self._run_steps()
@@ -170,10 +174,10 @@ class JobRun:
                 await self.control.wait_interruptibly(self._warm_plugins)
                 return {"state": "done"}
             case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
-                self._step = f"connection {probe.get_probed_table(self.plugins.spec)['connection']}"
+                self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec)['connection']}"
                 return _describe_result(await probe.probe_connection(self.plugins))
             case "try":
-                self._step = f"source {self.plugins.source}"
+                self._step = f"source {self.plugins.facts.source}"
                 return _describe_result(await read_short_sample(self.plugins))
             case "inspect":
                 inspector = TaskInspector(self.plugins)
@@ -184,12 +188,12 @@ class JobRun:
             case "omissions":
                 return _describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
             case "backlog":
-                self._step = f"source {self.plugins.source}"
+                self._step = f"source {self.plugins.facts.source}"
                 return _describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
             case "receive":
                 from node.execution.jobs.receiver import DeliveryReceiver
 
-                self._step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+                self._step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
                 await DeliveryReceiver(self.plugins, self.control).receive_deliveries()
                 return {"state": "done"}
             case "serve":
@@ -203,8 +207,8 @@ class JobRun:
 
     def _warn_of_plain_checkpoints(self) -> None:
         job = self.job
-        if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.needs_encryption:
-            self.plugins.warn(UNENCRYPTED_WARNING)
+        if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.facts.needs_encryption:
+            self.plugins.notices.warn(UNENCRYPTED_WARNING)
 
     async def _compare_task(self) -> dict[str, Any]:
         from node.execution.jobs.diff_job import DiffJob
@@ -212,8 +216,8 @@ class JobRun:
         job = DiffJob(
             self.plugins,
             self._emit,
-            lambda error, step: self.plugins.hide_values(
-                classify_error(error, step, self.plugins.secret_values).message
+            lambda error, step: self.plugins.notices.hide_values(
+                classify_error(error, step, self.plugins.credentials.secret_values).message
             ),
         )
         try:
@@ -246,9 +250,9 @@ class JobRun:
 
     async def _adopt_source_key(self) -> None:
         """Give the sinks the key of a source whose runs have no plan, if they need one."""
-        if not needs_source_key(self.plugins.spec, self.plugins.registry):
+        if not needs_source_key(self.plugins.facts.spec, self.plugins.facts.registry):
             return
-        self._step = f"source {self.plugins.source}"
+        self._step = f"source {self.plugins.facts.source}"
         source_class, context = self.plugins.prepare_source()
         source = source_class()
         await source.initialize(context)
@@ -256,13 +260,13 @@ class JobRun:
             self.plugins = await narrow_to_only_stream(self.plugins, source)
         finally:
             await source.shutdown()
-        self.job = self.plugins.job
+        self.job = self.plugins.facts.job
         self._step = ""
 
     async def _warm_plugins(self) -> None:
         """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
         with contextlib.suppress(CollectError, TimeoutError):
-            for index in range(len(self.plugins.spec.sink)):
+            for index in range(len(self.plugins.facts.spec.sink)):
                 self.plugins.read_sink_options(index)
             if not self.plugins.prepare_source()[0].warms_up:
                 return
@@ -288,7 +292,7 @@ class JobRun:
             await source.shutdown()
 
     async def _erase_records(self, call: EraseJob) -> EraseResult:
-        self._step = f"sink {self.plugins.spec.sink[call.sink]['plugin']}"
+        self._step = f"sink {self.plugins.facts.spec.sink[call.sink]['plugin']}"
         sink = await self.plugins.create_sink(call.sink)
         try:
             erasable = require_capability(sink, Erasable)
@@ -310,7 +314,7 @@ class JobRun:
         finally:
             self._step = planner.step
         counts = planner.published.get("counts", JobCounts())
-        warnings = merge_schema_changes(self.plugins.notices.warnings, counts.warnings)
+        warnings = merge_schema_changes(self.plugins.notices.pending.warnings, counts.warnings)
         return {
             "state": "planned",
             "plans": plan.shards,
@@ -324,7 +328,7 @@ class JobRun:
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
-        if publish and self.job.since is not None and not self.job.letters and self.plugins.writes_to_buffer:
+        if publish and self.job.since is not None and not self.job.letters and self.plugins.facts.writes_to_buffer:
             await self._agree_on_cursor()
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
@@ -333,8 +337,8 @@ class JobRun:
         try:
             await pipeline.run()
         except LogAhead:
-            if self.plugins.writes_to_buffer and self._host.ask is not None:
-                await self._host.ask(ReportLogGap(self.plugins.spec.sink[0]["task"], self.job.generation))
+            if self.plugins.facts.writes_to_buffer and self._host.ask is not None:
+                await self._host.ask(ReportLogGap(self.plugins.facts.spec.sink[0]["task"], self.job.generation))
             raise
         if not pipeline.done:
             return self._describe_early_stop()
@@ -358,9 +362,11 @@ class JobRun:
 
     async def _agree_on_cursor(self) -> None:
         """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
-        plan = await agree_on_plan(self.plugins, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since))
+        plan = await agree_on_plan(
+            self.plugins.facts, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since)
+        )
         self.plugins = self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since))
-        self.job = self.plugins.job
+        self.job = self.plugins.facts.job
 
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
@@ -369,11 +375,11 @@ class JobRun:
         await self._create_verified_sinks()
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
-            self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            summary = _summarize_run(self.plugins, index, shards, counts)
+            self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"
+            summary = _summarize_run(self.plugins.facts, index, shards, counts)
             if is_related and isinstance(sink, HasReferences):
                 related = await self._summarize_related_runs(index)
-                await sink.publish_together({self.plugins.spec.sink[index]["table"]: summary, **related})
+                await sink.publish_together({self.plugins.facts.spec.sink[index]["table"]: summary, **related})
             else:
                 await sink.publish(summary)
             if self.job.fingerprints:
@@ -393,24 +399,30 @@ class JobRun:
                 sink = await plugins.create_sink(index)
                 try:
                     await verify_sink(plugins, index, verifiable := require_capability(sink, Verifiable))
-                    await require_shards(plugins, index, verifiable, dict(zip(job.shards, job.positions, strict=True)))
+                    await require_shards(
+                        plugins.facts,
+                        plugins.notices,
+                        index,
+                        verifiable,
+                        dict(zip(job.shards, job.positions, strict=True)),
+                    )
                 finally:
                     await sink.shutdown()
-                runs[plugins.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
+                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins.facts, index, job.shards, counts)
         return runs
 
     async def _create_verified_sinks(self) -> None:
         """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""
-        for index, sink_spec in enumerate(self.plugins.spec.sink):
+        for index, sink_spec in enumerate(self.plugins.facts.spec.sink):
             self._step = f"sink {sink_spec['plugin']}"
             sink = await self.plugins.create_sink(index)
             self._sinks += (sink,)
             if isinstance(sink, Verifiable):
                 await verify_sink(self.plugins, index, sink)
-                await require_shards(self.plugins, index, sink, self._digest_positions())
+                await require_shards(self.plugins.facts, self.plugins.notices, index, sink, self._digest_positions())
             elif isinstance(sink, BufferSink):
                 if not (reported := self._digest_positions()):  # without shards, nothing has begun the run
-                    await sink.open(self.plugins.build_sink_context(index, shard="0"))
+                    await sink.open(self.plugins.facts.build_sink_context(index, shard="0"))
                 elif lost := await sink.list_lost_shards(reported):
                     raise ShardsLost(lost)
 
@@ -424,7 +436,7 @@ class JobRun:
         """Return the fields of the final report of a job that was asked to stop early."""
         if self.control.stop_reason is not StopReason.TIMEOUT:
             return {"state": "stopped"}
-        limit = self.plugins.spec.limits.timeout
+        limit = self.plugins.facts.spec.limits.timeout
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         return {"state": "failed", "code": "timeout", "error": message}
 
@@ -433,16 +445,16 @@ class JobRun:
         fields = build_failure_fields(error, step, self.plugins, self._host)
         if self._pipeline is not None and fields["code"] == "dead-letters":
             self._pipeline.progress.keep_uncommitted_letters()
-        if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.captures_changes:
+        if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.facts.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
             fields["retryable"] |= self._pipeline.progress.has_read_records or self.job.attempt > 1
         has_position = self._pipeline is not None and self._pipeline.progress.position is not None
-        if has_position and fields["retryable"] and self.plugins.spec.source.get("temporary_slot"):
+        if has_position and fields["retryable"] and self.plugins.facts.spec.source.get("temporary_slot"):
             fields["error"] += f"; {_SLOT_LOST}"
         return fields
 
     async def _close_plugins(self) -> None:
-        if (writes := self.plugins.sum_writes()) and writes.waits_since_ms:
+        if (writes := self.plugins.notices.sum_writes()) and writes.waits_since_ms:
             self.control.shielded = True  # the sink now commits what has waited
         closers = [sink.shutdown for sink in self._sinks]
         if self._pipeline is not None:
@@ -459,9 +471,9 @@ def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
     return JobCounts(written=counts.written, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
 
 
-def _summarize_run(plugins: JobPlugins, index: int, shards: Sequence[str], counts: JobCounts) -> RunSummary:
-    summary = plugins.build_summary(index, shards, counts.written)
-    if counts.dead and plugins.sweeps_absent_rows(index):
+def _summarize_run(facts: JobFacts, index: int, shards: Sequence[str], counts: JobCounts) -> RunSummary:
+    summary = facts.build_summary(index, shards, counts.written)
+    if counts.dead and facts.sweeps_absent_rows(index):
         return msgspec.structs.replace(summary, replaces=False)
     return summary
 
@@ -474,17 +486,17 @@ def _describe_result(result: object) -> dict[str, Any]:
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
     if isinstance(error, EndpointUnavailable):
-        endpoint = plugins.spec.source if error.role == "source" else plugins.spec.sink[0]
+        endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
         step = f"{error.role} {endpoint['plugin']}"
-    fault = classify_error(error, step, plugins.secret_values)
-    message = plugins.hide_values(fault.message)
-    key = plugins.key
+    fault = classify_error(error, step, plugins.credentials.secret_values)
+    message = plugins.notices.hide_values(fault.message)
+    key = plugins.notices.key
     if not fault.expected:
         where = locate_error(error)
         host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where)
-    is_renewed = fault.code in _LOGIN_CODES and plugins.discard_command_passwords()
+    is_renewed = fault.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
-    is_outdated = fault.code == "credentials" and plugins.has_outdated_credentials()
+    is_outdated = fault.code == "credentials" and plugins.credentials.has_outdated_credentials()
     return {
         "state": "failed",
         "code": "secret-command" if is_renewed else fault.code,

@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from collect_node.plugin import Source
+from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
+from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stale_copies import find_stale_copies
 from node.spec.streams import merge_stream_rules
@@ -33,27 +35,27 @@ class OmissionsJob(JobCall[Differences]):
     copied: dict[str, list[str]]
 
 
-async def list_omission_warnings(plugins: JobPlugins, source: Source) -> list[str]:
+async def list_omission_warnings(facts: JobFacts, source: Source) -> list[str]:
     """Warn of the tables that the task selects, and that its source cannot read."""
     if not isinstance(source, OmitsTables):
         return []
-    reasons = _select_tables(plugins, await source.list_unreadable_tables())
+    reasons = _select_tables(facts, await source.list_unreadable_tables())
     remedy = "if you do not need them, add them to the source's option `exclude`"
     return [f"{describe_omitted_tables(reasons)}; {remedy}"] if reasons else []
 
 
-async def report_omitted_tables(plugins: JobPlugins, source: Source) -> None:
+async def report_omitted_tables(facts: JobFacts, notices: JobNotices, source: Source) -> None:
     """Every run warns of unreadable tables. Only the first names those that are left out by design."""
-    for warning in await list_omission_warnings(plugins, source):
-        plugins.warn(warning)
-    if isinstance(source, OmitsTables) and not (plugins.job.stream_states or source.captures_changes):
-        reasons = _select_tables(plugins, await source.list_extension_tables())
+    for warning in await list_omission_warnings(facts, source):
+        notices.warn(warning)
+    if isinstance(source, OmitsTables) and not (facts.job.stream_states or source.captures_changes):
+        reasons = _select_tables(facts, await source.list_extension_tables())
         if reasons:
-            plugins.report_schema_change(describe_omitted_tables(reasons))
+            notices.report_schema_change(describe_omitted_tables(reasons))
 
 
-def _select_tables(plugins: JobPlugins, reasons: Mapping[str, str]) -> dict[str, str]:
-    return {name: reason for name, reason in reasons.items() if not merge_stream_rules(plugins.spec, name).skip}
+def _select_tables(facts: JobFacts, reasons: Mapping[str, str]) -> dict[str, str]:
+    return {name: reason for name, reason in reasons.items() if not merge_stream_rules(facts.spec, name).skip}
 
 
 async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differences:
@@ -61,7 +63,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback((source := await plugins.create_source()).shutdown)
         ends: list[Any] = [require_capability(source, ReadsDefinitions)]
-        for index in range(len(plugins.spec.sink)):
+        for index in range(len(plugins.facts.spec.sink)):
             is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
             ends.append(await plugins.create_sink(index) if is_database else None)
             if is_database:
@@ -77,7 +79,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
     original.objects = [
         item
         for item in original.objects
-        if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.spec, item.table).skip
+        if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.facts.spec, item.table).skip
     ]
     total = Differences(unlisted=original.unlisted)
     for index, stored in enumerate(definitions[1:]):
@@ -98,10 +100,10 @@ async def _read_definitions(plugin: ReadsDefinitions | None) -> Definitions:
 def _locate_copies(plugins: JobPlugins, call: OmissionsJob, index: int) -> dict[str, CopiedPlace]:
     """A task with a single stream has the table that its source names, or "" for a query."""
     sink, options = plugins.read_sink_options(index)
-    source = plugins.spec.source
+    source = plugins.facts.spec.source
     only = source.get(find_table_option(source["plugin"]) or "table") or ""
     choose_column = functools.partial(sink.choose_column, options)
-    overrides = plugins.spec.sink[index].get("types") or {}
+    overrides = plugins.facts.spec.sink[index].get("types") or {}
     return {
         stream or only: CopiedPlace(tables[index], choose_column, overrides) for stream, tables in call.copied.items()
     }

@@ -34,6 +34,7 @@ from collect_node.plugin import (
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
+from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
@@ -78,9 +79,10 @@ class RunPlanner:
 
     def __init__(self, plugins: JobPlugins, control: JobControl, describe_error: DescribeError) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._control = control
         self._describe_error = describe_error
-        self._source_step = self.step = f"source {plugins.source}"
+        self._source_step = self.step = f"source {plugins.facts.source}"
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
         self.published: dict[str, Any] = {}
@@ -88,7 +90,7 @@ class RunPlanner:
         self.profiles: dict[str, StreamProfile] = {}
         """Those of the streams that this job has copied."""
         self._warnings: list[str] = []
-        self._hints = {**plugins.job.hints, "full_streams": 1}
+        self._hints = {**plugins.facts.job.hints, "full_streams": 1}
         self._references: dict[tuple[int, str], References] = {}
         """(index of a sink, stream) -> how its table is connected to others."""
 
@@ -96,13 +98,15 @@ class RunPlanner:
         """Raises PlanInterrupted, and the errors of plugins."""
         source = await self._plugins.create_source()
         try:
-            if collects_several_streams(self._plugins, source):
+            if collects_several_streams(self._facts, source):
                 plan = await self._plan_streams(source)
             else:
                 await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
                 plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
                 plan = await self._plan_shards(source, plugins or self._plugins)
-            await self._control.wait_interruptibly(lambda: report_omitted_tables(self._plugins, source))
+            await self._control.wait_interruptibly(
+                lambda: report_omitted_tables(self._facts, self._plugins.notices, source)
+            )
         finally:
             await source.shutdown()
         check_plan_size(plan.shards)
@@ -156,15 +160,15 @@ class RunPlanner:
     async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
         if isinstance(source, ReadsSmallStreams) and len(names) >= MIN_STREAMS:
             with contextlib.suppress(Exception):  # each stream meets it again
-                spec = self._plugins.spec
+                spec = self._facts.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 
     async def choose_streams(self, source: Source) -> list[StreamPlan]:
         """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
-        job = self._plugins.job
+        job = self._facts.job
         chosen = []
         names = await source.list_streams()
-        unmatched = find_unmatched_patterns(self._plugins, names)
+        unmatched = find_unmatched_patterns(self._facts, names)
         await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
         await self._describe_ahead(source, names)
@@ -172,18 +176,18 @@ class RunPlanner:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
             try:
-                is_skipped = streams.merge_stream_rules(self._plugins.spec, name).skip
+                is_skipped = streams.merge_stream_rules(self._facts.spec, name).skip
                 if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
-                    stream = await choose_stream(self._plugins, source, name, labels[name])
+                    stream = await choose_stream(self._facts, source, name, labels[name])
                     self._temporary.clear()
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
             chosen.append(stream)
-        await check_cursor_field(self._plugins, source, chosen)
+        await check_cursor_field(self._facts, source, chosen)
         await self._plugins.raise_held_alerts()
         for name in sorted({*job.stream_states, *unmatched} - {"", *names}):
             state = job.stream_states.get(name)
-            if name in unmatched and _is_required_stream(self._plugins, name):
+            if name in unmatched and _is_required_stream(self._facts, name):
                 reason = (
                     f"the source no longer has it, but [streams] names it; {suggest_name(name, names)} {GONE_REMEDY}"
                 )
@@ -196,30 +200,30 @@ class RunPlanner:
         self, name: str, state: StreamState | None, *, configured: bool
     ) -> list[StreamPlan]:
         """Alert once about a stream that the source no longer has, or a pattern in [streams] that matches none."""
-        if state is not None and state.plan.sinks and state.plan.task_generation == self._plugins.job.generation:
+        if state is not None and state.plan.sinks and state.plan.task_generation == self._facts.job.generation:
             warning = "the source no longer has it; what was collected stays in the sinks"
         elif configured:
             warning = "no stream matches this table of [streams]"
         else:
             return []
-        skipped = bool(state and state.plan.sinks and streams.merge_stream_rules(self._plugins.spec, name).skip)
+        skipped = bool(state and state.plan.sinks and streams.merge_stream_rules(self._facts.spec, name).skip)
         if not skipped and (state is None or state.plan.status != "missing"):
-            await self._plugins.raise_alert(f"stream {name}: {warning}")
+            await self._plugins.notices.raise_alert(f"stream {name}: {warning}")
         return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
 
     async def _report_mixed_folders(self) -> None:
         """Alert about the files that the task wrote before it started over with a folder for each stream."""
         plugins = self._plugins
-        if not plugins.job.generation or plugins.job.stream_states.keys() - {""}:
+        if not plugins.facts.job.generation or plugins.facts.job.stream_states.keys() - {""}:
             return
-        for index, table in enumerate(plugins.spec.sink):
-            if plugins.registry.locate_output(table):
+        for index, table in enumerate(plugins.facts.spec.sink):
+            if plugins.facts.registry.locate_output(table):
                 with contextlib.suppress(CollectError):  # the streams report it
                     async with contextlib.AsyncExitStack() as stack:
                         stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
-                        if isinstance(sink, Verifiable) and (await sink.read_history(plugins.job.key.task)).run:
+                        if isinstance(sink, Verifiable) and (await sink.read_history(plugins.facts.job.key.task)).run:
                             self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
-                            await plugins.raise_alert(self._warnings[-1])
+                            await plugins.notices.raise_alert(self._warnings[-1])
 
     async def _plan_stream(self, source: Source, stream: StreamPlan) -> FixedPlan:
         try:
@@ -238,20 +242,21 @@ class RunPlanner:
         message, temporary = self._describe_error(error, self.step)
         if temporary:
             self._temporary.append(error)
-            if self._plugins.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
+            if self._facts.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
                 raise error
         generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
         return replace(stream, status="failed", error=message, sink_generation=generation)
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""
+        facts = plugins.facts
         plan = await self._ask_source(source, plugins)
         if not source.declares_fields:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
         self.step = "transform fields"
         bind_run_keys(plugins)
         if is_small_first_run(plugins, source):
-            single = plugins.derive_plugins(replace(plugins.job, hints={**plugins.job.hints, "shards": 1}))
+            single = plugins.derive_plugins(replace(facts.job, hints={**facts.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
             if published := await publish_small_run(plugins, whole, self._control):
                 self.published = published
@@ -259,75 +264,81 @@ class RunPlanner:
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
                 await stack.enter_async_context(self._verify_sink(plugins, sink_index))
-                for sink_index in range(len(plugins.spec.sink))
+                for sink_index in range(len(facts.spec.sink))
             ]
             bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
-                    self.step = f"sink {plugins.spec.sink[index]['plugin']}"
-                    agreed = await agree_on_plan(plugins, index, sink, plan)
+                    self.step = f"sink {facts.spec.sink[index]['plugin']}"
+                    agreed = await agree_on_plan(facts, index, sink, plan)
                     check_copied_stream(self._plugins, agreed, plan.shards)
                     return agreed
         return plan
 
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
+        facts = plugins.facts
         self.step = self._source_step
-        job = plugins.job
+        job = facts.job
         source.schema = Schema()
         source.source_state = {}
         source.highest_cursor = None
         request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
-        if plugins.spec.limit:  # each shard counts only its own rows
+        if facts.spec.limit:  # each shard counts only its own rows
             request = replace(request, hints={**request.hints, "shards": 1})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
-        if plugins.spec.limit and len(shards) > 1:
+        if facts.spec.limit and len(shards) > 1:
             message = f"--limit needs a source that can be read in one part, but this one has {len(shards):,}"
             raise Permanent(f"{message}; select fewer rows with its own options", code="options")
-        if any(shard.restarts for shard in shards) and not plugins.can_discard_run:
+        if any(shard.restarts for shard in shards) and not facts.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
         check_shard_keys(shards)
         check_plan_size(shards)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        state = {**source.source_state, **check_rewind(plugins, source.highest_cursor, self._plugins.warn)}
+        state = {
+            **source.source_state,
+            **check_rewind(facts, source.highest_cursor, self._plugins.notices.warn),
+        }
         if isinstance(source, ReadsOffsets):
-            state |= check_gaps(plugins, source.gaps, self._plugins.warn)
+            state |= check_gaps(facts, source.gaps, self._plugins.notices.warn)
         elif isinstance(source, ListsColumns):
             gaps, columns = compare_columns(plugins, source.planned_columns)
-            state |= columns | check_gaps(plugins, gaps, self._plugins.warn)
+            state |= columns | check_gaps(facts, gaps, self._plugins.notices.warn)
         return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:
         """Create a sink, and compare it with what the mesh knows."""
-        self.step = f"sink {plugins.spec.sink[index]['plugin']}"
+        self.step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):
                 await verify_sink(plugins, index, sink)
-            if plugins.stream_name and isinstance(sink, HasReferences):
-                self._references[index, plugins.stream_name] = await sink.find_references(plugins.job.key.task)
+            if plugins.facts.stream_name and isinstance(sink, HasReferences):
+                self._references[index, plugins.facts.stream_name] = await sink.find_references(
+                    plugins.facts.job.key.task
+                )
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
                 await sink.shutdown()
 
 
-async def agree_on_plan(plugins: JobPlugins, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
+async def agree_on_plan(facts: JobFacts, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
     """Return the plan of this run. The first plan stored in the sink wins.
 
     On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may look
     different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So the plan
     is stored in the sink as the position of a shard named "plan", which only one side can move from null.
     """
-    stored = (await sink.open(plugins.build_sink_context(index, shard="plan"))).position
+    stored = (await sink.open(facts.build_sink_context(index, shard="plan"))).position
     if stored is None:
         try:
-            await sink.commit(None, Checkpoint(plugins.checkpoints.encrypt(msgspec.to_builtins(plan))))
+            await sink.commit(None, Checkpoint(facts.checkpoints.encrypt(msgspec.to_builtins(plan))))
         except PositionMoved as moved:
             stored = moved.position
-    return plan if stored is None else msgspec.convert(plugins.checkpoints.decrypt(stored), FixedPlan)
+    return plan if stored is None else msgspec.convert(facts.checkpoints.decrypt(stored), FixedPlan)
 
 
 def order_by_references(
@@ -380,17 +391,17 @@ def _find_upserted_parents(planned: Sequence[StreamPlan], parents: Mapping[str, 
     return needed
 
 
-def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:
+def collects_several_streams(facts: JobFacts, source: Source) -> bool:
     """Check whether the run has a plan, a cursor and a destination for each stream."""
-    combined = plugins.spec.combine_streams or plugins.spec.mode == "range"
+    combined = facts.spec.combine_streams or facts.spec.mode == "range"
     return not combined and source.has_streams(source.options)
 
 
 def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
     """Return the plugins that plan one of several streams."""
-    state = plugins.job.stream_states.get(stream.name)
+    state = plugins.facts.job.stream_states.get(stream.name)
     notes = state.source_state if state and _continues_stream(stream, state) else {}
-    return plugins.derive_plugins(replace(narrow_job(plugins.job, stream, state), notes=notes))
+    return plugins.derive_plugins(replace(narrow_job(plugins.facts.job, stream, state), notes=notes))
 
 
 def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
@@ -400,43 +411,44 @@ def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
 
 async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
     """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
-    job = plugins.job
-    spec = plugins.spec
-    may_name_site_column = plugins.names_site_in_key() and not source.captures_changes
-    if not (streams.needs_source_key(spec, plugins.registry) or may_name_site_column):
+    facts = plugins.facts
+    job = facts.job
+    spec = facts.spec
+    may_name_site_column = facts.names_site_in_key() and not source.captures_changes
+    if not (streams.needs_source_key(spec, facts.registry) or may_name_site_column):
         return plugins
-    stream = streams.choose_stream_settings(
-        spec, "", await source.describe_stream(""), plugins.registry, has_cursor=True
-    )
+    stream = streams.choose_stream_settings(spec, "", await source.describe_stream(""), facts.registry, has_cursor=True)
     stream = replace(stream, generation=job.generation, task_generation=job.generation)
     if (state := job.stream_states.get("")) and state.published and state.plan.generation == job.generation:
-        stream = _keep_published_settings(plugins, stream, state.plan)
+        stream = _keep_published_settings(facts, stream, state.plan)
     narrowed = plugins.derive_plugins(replace(job, stream=stream))
     since = job.since
-    if since is not None and narrowed.spec.incremental is not None:
-        if narrowed.spec.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.spec)):
+    if since is not None and narrowed.facts.spec.incremental is not None:
+        if narrowed.facts.spec.incremental.lag and not (
+            source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.facts.spec)
+        ):
             raise Permanent(f"lag needs a key, and {stream.warnings[0]}; set key in [sink], or remove lag", code="key")
         if not since.inclusive:  # the steward does not know the key
-            since = Since(since.field, *compute_lower_bound(narrowed.spec, since.value))
-    return plugins.derive_plugins(replace(narrowed.job, since=since))
+            since = Since(since.field, *compute_lower_bound(narrowed.facts.spec, since.value))
+    return plugins.derive_plugins(replace(narrowed.facts.job, since=since))
 
 
-async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: str) -> StreamPlan:
+async def choose_stream(facts: JobFacts, source: Source, name: str, label: str) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
-    job = plugins.job
-    spec = plugins.spec
-    state = plugins.job.stream_states.get(name)
+    job = facts.job
+    spec = facts.spec
+    state = facts.job.stream_states.get(name)
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
-    stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
+    stream = streams.choose_stream_settings(spec, name, described, facts.registry, has_cursor=has_cursor)
     reset = streams.find_last_reset(job.stream_resets, name)
-    identity = streams.hash_stream_rules(spec, name, plugins.registry)
+    identity = streams.hash_stream_rules(spec, name, facts.registry)
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
-    stream = _choose_generation(plugins, replace(stream, serial=source.resumes_last_run), state)
-    narrowed = streams.narrow_spec(spec, stream, plugins.registry)
+    stream = _choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
+    narrowed = streams.narrow_spec(spec, stream, facts.registry)
     warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
     if stream.mode != "incremental":
         return replace(stream, warnings=warnings)
@@ -448,9 +460,9 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
 
 
-def _choose_generation(plugins: JobPlugins, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
+def _choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
     """Continue the generation of the stream, or begin one that is newer than any in its sinks."""
-    job = plugins.job
+    job = facts.job
     refreshes = job.replaces and job.mode != "full"
     if state is None:
         return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
@@ -460,7 +472,7 @@ def _choose_generation(plugins: JobPlugins, stream: StreamPlan, state: StreamSta
     if unchanged and stream.reset <= before.reset:
         keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)
         if state.published and keeps_history:
-            stream = _keep_published_settings(plugins, stream, before)
+            stream = _keep_published_settings(facts, stream, before)
         if (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks):
             return replace(stream, generation=before.generation, refreshes=pending)
     refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
@@ -468,7 +480,7 @@ def _choose_generation(plugins: JobPlugins, stream: StreamPlan, state: StreamSta
     return replace(stream, generation=max(newest + 1, job.generation), refreshes=refreshes)
 
 
-def _keep_published_settings(plugins: JobPlugins, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
+def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
     """Return the stream with the key and the cursor that it has published with. Raises Permanent if they are gone."""
     old_key, new_key = (next((sink.key for sink in plan.sinks if sink.key), []) for plan in (before, stream))
     if old_key and set(old_key) != set(new_key):
@@ -482,13 +494,13 @@ def _keep_published_settings(plugins: JobPlugins, stream: StreamPlan, before: St
         return replace(
             stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings
         )
-    command = plugins.format_run_command("--full-refresh", stream.name)
+    command = facts.format_run_command("--full-refresh", stream.name)
     raise Permanent(f"{change}; undo that in the source, or run `{command}` to collect it again", code="schema")
 
 
-def _is_required_stream(plugins: JobPlugins, name: str) -> bool:
+def _is_required_stream(facts: JobFacts, name: str) -> bool:
     """Only a table that is skipped, or that a pattern selects, may disappear."""
-    return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(plugins.spec, name).skip)
+    return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
 
 
 def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
@@ -503,28 +515,28 @@ def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str,
 
     Many databases and file systems ignore case, so such streams would overwrite each other. A stream keeps its label.
     """
-    labels = {name: state.plan.label for name, state in plugins.job.stream_states.items()}
+    labels = {name: state.plan.label for name, state in plugins.facts.job.stream_states.items()}
     taken = {name.casefold() for name in labels}
     for name in sorted(set(names) - labels.keys(), reverse=True):  # the name in lower case comes first
-        sinks = map(plugins.read_sink_options, range(len(plugins.spec.sink)))
+        sinks = map(plugins.read_sink_options, range(len(plugins.facts.spec.sink)))
         collides = name.casefold() in taken and not all(sink.is_case_sensitive(options) for sink, options in sinks)
         labels[name] = f"{name}_{streams.hash_stream_name(name)}" if collides else ""
         taken.add(name.casefold())
     return labels
 
 
-def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
+def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
     """Return the tables of `[streams]` that match no stream. Raises Permanent for a name that no run has ever seen.
 
     A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values. So
     must a pattern that selects streams with `skip = false`, as `collect copy --table` writes it.
     """
     unmatched = [
-        pattern for pattern in plugins.spec.streams if not any(streams.matches_stream(pattern, name) for name in names)
+        pattern for pattern in facts.spec.streams if not any(streams.matches_stream(pattern, name) for name in names)
     ]
     for pattern in unmatched:
-        is_needed = not streams.is_stream_pattern(pattern) or plugins.spec.streams[pattern].skip is False
-        known = [name for name in plugins.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
+        is_needed = not streams.is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
+        known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
         if is_needed and not any(streams.matches_stream(pattern, name) for name in known):
             near = find_nearest_name(pattern, names)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(names[:50])}"
@@ -532,11 +544,11 @@ def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[s
     return unmatched
 
 
-async def check_cursor_field(plugins: JobPlugins, source: Source, chosen: Sequence[StreamPlan]) -> None:
+async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[StreamPlan]) -> None:
     """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
-    spec = plugins.spec
-    section = plugins.spec.incremental
-    if section is None or any(state.published for state in plugins.job.stream_states.values()):
+    spec = facts.spec
+    section = facts.spec.incremental
+    if section is None or any(state.published for state in facts.job.stream_states.values()):
         return
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
     wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]

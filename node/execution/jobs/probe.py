@@ -59,17 +59,18 @@ def get_probed_table(spec: TaskSpec) -> PluginTable:
 
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     """Run a job of `build_probe_job`. Raises what the plugins raise."""
-    lists = plugins.job.key.shard == LIST
-    if lists and plugins.spec.sink:
+    facts = plugins.facts
+    lists = facts.job.key.shard == LIST
+    if lists and facts.spec.sink:
         raise Permanent("cannot list its streams, because its system has no source", code="options")
-    if lists and plugins.source in ("http", "rabbitmq"):
+    if lists and facts.source in ("http", "rabbitmq"):
         raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
     async with limit_probe():
-        if plugins.spec.sink:
+        if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
-        if plugins.source == "http":
+        if facts.source == "http":
             return ConnectionTest(note=await _request_base_url(plugins.prepare_source()[1]))
-        if plugins.source == "lines":
+        if facts.source == "lines":
             listing = ConnectionTest(streams=await _list_objects(plugins.prepare_source()[1]))
         else:
             listing, _ = await list_streams(plugins, in_detail=lists)
@@ -100,14 +101,15 @@ async def _probe_sink(plugins: JobPlugins) -> str:
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:
     """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
-    connection = plugins.read_connection(plugins.spec.source)
-    if connection and (plugin := choose_change_source({"plugin": plugins.source, "url": connection.info.url})):
-        table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
-        spec = replace(plugins.spec, source=table | {"plugin": plugin})
+    facts = plugins.facts
+    connection = plugins.credentials.read_connection(facts.spec.source)
+    if connection and (plugin := choose_change_source({"plugin": facts.source, "url": connection.info.url})):
+        table = {option: value for option, value in facts.spec.source.items() if option != "table"}
+        spec = replace(facts.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
             async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
                 source = await plugins.derive_plugins(
-                    replace(plugins.job, spec=msgspec.json.encode(spec))
+                    replace(facts.job, spec=msgspec.json.encode(spec))
                 ).create_source()
                 stack.push_async_callback(source.shutdown)
                 await require_capability(source, FollowsLog).preview_changes(ChangeContext())
@@ -117,7 +119,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
 
 async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[ConnectionTest, dict[str, Stream]]:
     """Describe the streams of the source. Also returns them by name, as the source has discovered them."""
-    plugin = plugins.source
+    plugin = plugins.facts.source
     async with contextlib.AsyncExitStack() as stack:
         source = await plugins.create_source()
         stack.push_async_callback(source.shutdown)

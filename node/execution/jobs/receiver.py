@@ -101,14 +101,15 @@ class DeliveryReceiver:
     """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
+        facts = plugins.facts
         assert plugins.process_host.ask is not None
         reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
-        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
+        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, facts.job.key.run, reader)
         self._task_plugins = plugins
-        earlier_specs = [decode_spec(text.encode()) for text in ReceiveJob.from_job(plugins.job).earlier_specs]
-        self._rules = SiteRules(plugins.spec, plugins.registry, earlier_specs)
+        earlier_specs = [decode_spec(text.encode()) for text in ReceiveJob.from_job(facts.job).earlier_specs]
+        self._rules = SiteRules(facts.spec, facts.registry, earlier_specs)
         self._run: _ReceivedRun | None = None
-        self._pacer = Pacer(plugins.job.site)
+        self._pacer = Pacer(facts.job.site)
 
     async def receive_deliveries(self) -> None:
         """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
@@ -163,7 +164,7 @@ class _ReceivedRun:
         rules: SiteRules,
         pacer: Pacer,
     ) -> None:
-        job = plugins.job
+        job = plugins.facts.job
         run = begin.run
         self._begin = begin
         self._run = run
@@ -175,16 +176,16 @@ class _ReceivedRun:
         self._plugins = plugins.derive_plugins(
             replace(job, key=key, stream=stream, mode=run.task_mode, generation=run.generation)
         )
-        self._plugins.key = job.key  # for logs and alerts
+        self._plugins.notices.key = job.key  # for logs and alerts
         self._context = replace(
-            self._plugins.build_sink_context(0, shard=_SHARD),
+            self._plugins.facts.build_sink_context(0, shard=_SHARD),
             key=add_site_to_key(run.key),
             mode=run.mode,
             replaces=run.replaces,
             changes=run.changes,
             version_field=run.version_field,
         )
-        errors = plugins.spec.errors
+        errors = plugins.facts.spec.errors
         self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
         self._mirrors: SiteMirrors | None = None
         if run.changes and run.mode == "upsert":
@@ -205,9 +206,9 @@ class _ReceivedRun:
     async def check_head(self) -> None:
         """End the session with a `Mismatch` unless the sink is where the site expects it."""
         plugin = await self._plugins.create_sink(0)
-        spec = self._plugins.spec
+        spec = self._plugins.facts.spec
         self._sink = ShardSink(
-            plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None, warn=self._plugins.warn
+            plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None, warn=self._plugins.notices.warn
         )
         self._sink.after_reject = self._pacer.end_step
         if isinstance(plugin, Verifiable):
@@ -237,7 +238,7 @@ class _ReceivedRun:
             self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
             raise _SessionEnded
         self._head = head = replace(head, stopped={}) if starts_over else head
-        hides_commits = self._plugins.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
+        hides_commits = self._plugins.facts.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
         if identity.run != this:
             head_run = (head.generation, head.run)
@@ -257,7 +258,9 @@ class _ReceivedRun:
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published records are missing: {missing}", code="sink-behind")
-                self._plugins.warn(describe_missing_rows(self._plugins, missing, "--full-refresh --site SITE"))
+                self._plugins.notices.warn(
+                    describe_missing_rows(self._plugins.facts, missing, "--full-refresh --site SITE")
+                )
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
@@ -277,14 +280,16 @@ class _ReceivedRun:
 
     @property
     def _is_mirror(self) -> bool:
-        return self._run.changes and self._run.mode == "upsert" and self._plugins.get_sink_traits(0).mirrors_changes
+        return (
+            self._run.changes and self._run.mode == "upsert" and self._plugins.facts.get_sink_traits(0).mirrors_changes
+        )
 
     @property
     def _may_stop_tables(self) -> bool:
         """Whether the sink gets the changes of several tables, and remembers the head across runs."""
-        spec = self._plugins.spec
+        spec = self._plugins.facts.spec
         has_one_table = bool(spec.source.get("table") or spec.source.get("collection"))
-        return self._run.changes and not has_one_table and self._plugins.get_sink_traits(0).has(Verifiable)
+        return self._run.changes and not has_one_table and self._plugins.facts.get_sink_traits(0).has(Verifiable)
 
     def open_gate(self) -> None:
         """Call it after `check_head`."""
@@ -305,10 +310,10 @@ class _ReceivedRun:
         text = str(error).removeprefix(f"table {error.table}: ")
         if not (self._may_stop_tables and self._rules.accepts_table(error.table)):
             return Permanent(f"table {error.table}: {text}", code=error.code)
-        on_delete = choose_on_delete(self._plugins.spec.sink[0].get("on_delete"), changes=True)
+        on_delete = choose_on_delete(self._plugins.facts.spec.sink[0].get("on_delete"), changes=True)
         is_exact = self._is_mirror and on_delete == "delete"
         self._session.send(wire.TableRefused(error.table, not (is_exact or self._gate.was_stopped(error.table))))
-        command = self._plugins.format_run_command("--full-refresh")
+        command = self._plugins.facts.format_run_command("--full-refresh")
         text = text.replace(f"`{command}`", f"`{command} --site SITE --stream {shlex.quote(error.table)}`")
         return Permanent(text, code=error.code)
 
@@ -345,7 +350,7 @@ class _ReceivedRun:
             return False
         self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
         continues = batch.change is not None and batch.change.continues
-        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.job.site)
+        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.facts.job.site)
         await self._pacer.end_step()
         sink = await self._open_sink()
         if self._mirrors is not None:
@@ -354,7 +359,7 @@ class _ReceivedRun:
                 await self._mirrors.check_copies(self._head, self._gate.tables)
         self._pacer.begin_step()
         if not sink.plugin.typed:
-            batch = to_json_batch(batch, self._plugins.count_changed_values)
+            batch = to_json_batch(batch, self._plugins.notices.count_changed_values)
         self._records += await sink.write(batch, self._letters)
         await self._pacer.end_step()
         if continues and self._run.mode == "upsert" and isinstance(sink.plugin, Flushable):
@@ -422,12 +427,12 @@ class _ReceivedRun:
         excused = set(self._begin.excused)
         new = [letter for letter in self._letters.uncommitted if tuple(letter.position) not in excused]
         for letter in new:
-            self._session.send(wire.Refusal(_mask_reason(letter, frozenset(self._plugins.secret_values))))
+            self._session.send(wire.Refusal(_mask_reason(letter, frozenset(self._plugins.credentials.secret_values))))
         if new and stops:
             raise _SessionEnded
 
     def _report_notices(self) -> None:
-        if notices := self._plugins.take_notices():
+        if notices := self._plugins.notices.take_notices():
             changed = [f"{reason} ({format_count(count, 'value')})" for reason, (count, *_) in notices.changed.items()]
             if text := "; ".join((*notices.warnings, *changed)):  # a site keeps only the last notice of a stream
                 self._session.send(wire.SinkNotice(text))
@@ -440,7 +445,7 @@ class _ReceivedRun:
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
         summary = _summarize_run(self._context, self._head.records)
         if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():
-            self._plugins.warn(DELETES_HELD_BACK)
+            self._plugins.notices.warn(DELETES_HELD_BACK)
             summary = replace(summary, replaces=False)
         await self._sink.plugin.publish(summary)
         self._report_notices()
@@ -449,7 +454,7 @@ class _ReceivedRun:
     def _sweeps_absent_rows(self) -> bool:
         run = self._run
         is_full_upsert = run.task_mode == "full" and run.replaces and run.mode == "upsert"
-        return is_full_upsert and deletes_rows(self._plugins.spec.sink[0])
+        return is_full_upsert and deletes_rows(self._plugins.facts.spec.sink[0])
 
     async def close(self) -> None:
         if self._spool is not None:

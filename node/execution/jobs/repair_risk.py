@@ -3,6 +3,7 @@
 from collect_node.plugin import Verifiable
 from collect_node.schema.diff import StreamDiff
 from collect_node.schema.losses import Loss
+from node.execution.host.facts import JobFacts
 from node.execution.host.plugin_calls import ComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.empty_input import trusts_empty_input
@@ -24,17 +25,18 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
         differences: The rows of the source, and the differences.
 
     """
-    table = plugins.spec.sink[differences.sink]
+    facts = plugins.facts
+    table = facts.spec.sink[differences.sink]
     place = differences.name or str(
         table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
     )
-    if plugins.job.site:
-        effect = f"the repair would delete rows of the site {plugins.job.site} that its source does not have"
+    if facts.job.site:
+        effect = f"the repair would delete rows of the site {facts.job.site} that its source does not have"
         return Loss(effect=effect, tables=(place,), rows=differences.extra) if differences.extra else None
     identity = None
-    if plugins.get_sink_traits(differences.sink).has(Verifiable):
+    if facts.get_sink_traits(differences.sink).has(Verifiable):
         identity = decode_identity((await plugins.read_sink_content(differences.sink)).history.identity)
-        if effect := _explain_foreign_copy(plugins, task, identity):
+        if effect := _explain_foreign_copy(facts, task, identity):
             return Loss(
                 effect=effect, tables=(place,), rows=differences.missing + differences.extra + differences.changed
             )
@@ -42,7 +44,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
         effect = "the repair would delete rows that the copy keeps although the source no longer has them"
         alternative = "to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'"
         return Loss(effect=effect, tables=(place,), rows=differences.extra, alternative=alternative)
-    if differences.extra and not differences.rows and not trusts_empty_input(plugins.spec, plugins.registry):
+    if differences.extra and not differences.rows and not trusts_empty_input(facts.spec, facts.registry):
         effect = "the repair would delete all rows, because the input is empty"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)
     copied_rows = task.copied_rows.get(differences.name)
@@ -54,7 +56,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
 
 async def require_current_state(plugins: JobPlugins, index: int) -> None:
     """Raise Permanent if an older version has written the sink. A confirmation does not allow its repair."""
-    if plugins.get_sink_traits(index).has(Verifiable) and not plugins.job.site:
+    if plugins.facts.get_sink_traits(index).has(Verifiable) and not plugins.facts.job.site:
         decode_identity((await plugins.read_sink_content(index)).history.identity)
 
 
@@ -63,9 +65,9 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
 
     A mirror has applied all deletes before it is compared.
     """
-    if plugins.captures_changes:
+    if plugins.facts.captures_changes:
         return True
-    task = plugins.job.key.task
+    task = plugins.facts.job.key.task
     sink = await plugins.create_sink(index)
     try:
         if not isinstance(sink, Verifiable):
@@ -74,17 +76,20 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
         identity = decode_identity(content.history.identity)
         if content.is_foreign or await has_added_rows(sink, task, copied_rows):
             return True
-        warnings = plugins.notices.warnings  # a new warning means that the fingerprint cannot be read
-        return await is_copy_edited(plugins, sink, content, identity) or plugins.notices.warnings != warnings
+        warnings = plugins.notices.pending.warnings  # a new warning means that the fingerprint cannot be read
+        return (
+            await is_copy_edited(plugins.facts, plugins.notices, sink, content, identity)
+            or plugins.notices.pending.warnings != warnings
+        )
     finally:
         await sink.shutdown()
 
 
-def _explain_foreign_copy(plugins: JobPlugins, task: ComparedTask, identity: TaskIdentity | None) -> str:
+def _explain_foreign_copy(facts: JobFacts, task: ComparedTask, identity: TaskIdentity | None) -> str:
     if identity is None or not (identity.created_ms in task.created_ms or identity.request == task.request):
         if task.is_command:
             return "the repair would overwrite data that `collect copy` has not copied from this source"
         return "the repair would overwrite data that this task was not the last to write"
-    if task.is_command and identity.transforms != hash_transforms(plugins.spec):
+    if task.is_command and identity.transforms != hash_transforms(facts.spec):
         return "the repair would overwrite a copy that was made with other transforms, which may have masked its values"
     return ""

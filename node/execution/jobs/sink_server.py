@@ -64,7 +64,7 @@ class SinkServer:
         ask = self._plugins.process_host.ask
         reader = FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES)
         assert ask is not None
-        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.job.key.run, reader)
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.facts.job.key.run, reader)
         try:
             while (request := await session.receive()) is not None:
                 self._control.shielded = request.method in _COMMITS
@@ -90,8 +90,8 @@ class SinkServer:
             table = error.table if isinstance(error, TableError) else ""
             reply = SinkReply(failure=msgspec.convert({**self._describe_error(error), "table": table}, SinkFailure))
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
-        reply.notices = self._plugins.take_notices()
-        if writes := self._plugins.sum_writes():
+        reply.notices = self._plugins.notices.take_notices()
+        if writes := self._plugins.notices.sum_writes():
             reply.notices = replace(reply.notices or JobCounts(), writes=writes)
         return reply
 
@@ -151,7 +151,7 @@ class SinkServer:
         for error in errors:
             if (place := places.get(id(error.record))) is None:
                 place = (number, current.index(error.record)) if error.record in current else (0, 0)
-            reason = replace_surrogates(mask_secrets(error.reason, self._plugins.secret_values))
+            reason = replace_surrogates(mask_secrets(error.reason, self._plugins.credentials.secret_values))
             refused.append(RefusedRecord(*place, reason, error.code))
         return refused
 

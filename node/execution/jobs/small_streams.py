@@ -45,9 +45,9 @@ GROUP_EVENT = "small tables copied so far"
 
 def find_group_sink(plugins: JobPlugins) -> type[CommitsSmallRuns] | None:
     """Return the class of the task's only sink, if it can handle many streams at once on this node."""
-    if len(plugins.spec.sink) != 1 or plugins.job.sink_nodes or plugins.writes_to_buffer:
+    if len(plugins.facts.spec.sink) != 1 or plugins.facts.job.sink_nodes or plugins.facts.writes_to_buffer:
         return None
-    sink = plugins.registry.get_sink(str(plugins.spec.sink[0]["plugin"]))
+    sink = plugins.facts.registry.get_sink(str(plugins.facts.spec.sink[0]["plugin"]))
     return sink if issubclass(sink, CommitsSmallRuns) else None
 
 
@@ -58,21 +58,25 @@ def is_copied(plan: FixedPlan) -> bool:
 def check_copied_stream(plugins: JobPlugins, agreed: FixedPlan, shards: Sequence[ShardPlan]) -> None:
     """Warn if another attempt has copied the stream, and the source may have changed since. `shards`: of this one."""
     if is_copied(agreed) and shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
-        plugins.warn(warning)
+        plugins.notices.warn(warning)
 
 
 def _has_limits(plugins: JobPlugins) -> bool:
     """Check whether the task has a limit or an expectation that only its shards and its steward apply."""
-    limits = plugins.spec.limits
-    is_limited = plugins.spec.limit or limits.rate or limits.rate_key or limits.timeout or plugins.job.min_records
-    return bool(is_limited) or plugins.byte_quota is not None
+    limits = plugins.facts.spec.limits
+    is_limited = (
+        plugins.facts.spec.limit or limits.rate or limits.rate_key or limits.timeout or plugins.facts.job.min_records
+    )
+    return bool(is_limited) or plugins.facts.byte_quota is not None
 
 
 def _is_plain_stream(stream: JobPlugins) -> bool:
     """Check that the run replaces the stream's table, and runs no code of the user, which may be slow."""
-    is_typed = all(stream.registry.get_transform(str(table["plugin"])).typed for table in stream.spec.transform)
-    is_full = stream.job.mode == "full" and stream.job.past is not None
-    return is_typed and is_full and stream.build_sink_context(0).mode == "replace"
+    is_typed = all(
+        stream.facts.registry.get_transform(str(table["plugin"])).typed for table in stream.facts.spec.transform
+    )
+    is_full = stream.facts.job.mode == "full" and stream.facts.job.past is not None
+    return is_typed and is_full and stream.facts.build_sink_context(0).mode == "replace"
 
 
 async def _transform_stream(plugins: JobPlugins, batch: Batch) -> Batch | None:
@@ -86,7 +90,9 @@ async def _transform_stream(plugins: JobPlugins, batch: Batch) -> Batch | None:
     if any(field.inferred for field in batch.schema.fields):  # see `protect_verbatim_fields`
         return None
     await transforms.open()
-    result = await transforms.transform_batch(batch, DeadLetters("", secrets=plugins.secret_values, keep=False))
+    result = await transforms.transform_batch(
+        batch, DeadLetters("", secrets=plugins.credentials.secret_values, keep=False)
+    )
     bind_run_keys(plugins)
     transforms.bind_mask_keys(batch)
     await plugins.raise_held_alerts()
@@ -122,7 +128,7 @@ class SmallStreamCopier:
 
     async def copy_streams(self, source: Source, streams: Sequence[JobPlugins]) -> None:
         """Copy the small ones among these streams. The sink stores one group while the source reads the next."""
-        self._streams = {stream.stream_name: stream for stream in streams if _is_plain_stream(stream)}
+        self._streams = {stream.facts.stream_name: stream for stream in streams if _is_plain_stream(stream)}
         if len(self._streams) < MIN_STREAMS:
             return
         first = next(iter(self._streams.values()))
@@ -147,7 +153,7 @@ class SmallStreamCopier:
         with contextlib.suppress(CollectError):  # it may concern only this stream
             sink = await stream.create_sink(0)
             try:
-                await require_capability(sink, Verifiable).read_history(stream.job.key.task)
+                await require_capability(sink, Verifiable).read_history(stream.facts.job.key.task)
             finally:
                 await sink.shutdown()
 
@@ -158,13 +164,13 @@ class SmallStreamCopier:
             yield
         except Exception as error:  # noqa: BLE001 -- one table's fault must not stop the others
             cause = error.code if isinstance(error, CollectError) else type(error).__name__
-            task = self._plugins.job.key.task
+            task = self._plugins.facts.job.key.task
             self._plugins.process_host.log("small tables are copied one by one", error=cause, task=task)
 
     def _build_context(self, source: Source, stream: JobPlugins, encoding: str) -> CollectContext:
         context = stream.build_collect_context(type(source), None)
         request = replace(context.request, hints={**self._hints})
-        return replace(context, request=request, accepts_encoding="" if stream.spec.transform else encoding)
+        return replace(context, request=request, accepts_encoding="" if stream.facts.spec.transform else encoding)
 
     async def _commit_group(self, group: Mapping[str, SmallStream]) -> None:
         sink_class = find_group_sink(self._plugins)
@@ -179,32 +185,32 @@ class SmallStreamCopier:
                         runs[run] = name
             for run, stored in (await sink_class.commit_small_runs([*runs])).items():
                 name = runs[run]
-                plan = msgspec.convert(self._streams[name].checkpoints.decrypt(stored), FixedPlan | None)
+                plan = msgspec.convert(self._streams[name].facts.checkpoints.decrypt(stored), FixedPlan | None)
                 if plan is not None and is_copied(plan):
                     self.plans[name] = plan
                     self._rows += len(group[name].batch.records)
                     self._record_profile(name, group[name])
                     check_copied_stream(self._plugins, plan, [group[name].shard])
-        task = self._plugins.job.key.task
+        task = self._plugins.facts.job.key.task
         self._plugins.process_host.log(GROUP_EVENT, tables=len(self.plans), rows=self._rows, task=task, verbose=True)
 
     async def _prepare_run(self, plugins: JobPlugins, stream: SmallStream, batch: Batch) -> SmallRun:
         """`batch`: the records of the stream after its transforms."""
         return SmallRun(
             sink=await plugins.create_sink(0),
-            context=plugins.build_sink_context(0, shard=stream.shard.key),
-            summary=plugins.build_summary(0, (stream.shard.key,), len(batch.records)),
-            batch=plugins.checkpoints.encrypt_batch(batch),
-            needs_fingerprint=plugins.job.fingerprints and not plugins.spec.steps,
+            context=plugins.facts.build_sink_context(0, shard=stream.shard.key),
+            summary=plugins.facts.build_summary(0, (stream.shard.key,), len(batch.records)),
+            batch=plugins.facts.checkpoints.encrypt_batch(batch),
+            needs_fingerprint=plugins.facts.job.fingerprints and not plugins.facts.spec.steps,
             accepts_history=functools.partial(accepts_history, plugins),
             build_identity=functools.partial(encode_published_identity, plugins, 0),
-            build_plan=lambda: plugins.checkpoints.encrypt(
+            build_plan=lambda: plugins.facts.checkpoints.encrypt(
                 msgspec.to_builtins(_build_plan(plugins, stream, len(batch.records)))
             ),
         )
 
     def _record_profile(self, name: str, stream: SmallStream) -> None:
-        spec = self._plugins.spec
+        spec = self._plugins.facts.spec
         has_room = len(self.profiles) < MAX_STREAMS and is_storable_name(name)
         if (spec.name or spec.schedule) and has_room and stream.batch.records:
             sample = list_first_records(stream.batch.records, SAMPLE_SIZE)
@@ -212,12 +218,12 @@ class SmallStreamCopier:
 
 
 def _build_plan(plugins: JobPlugins, stream: SmallStream, written: int) -> FixedPlan:
-    assert plugins.job.stream is not None
+    assert plugins.facts.job.stream is not None
     read = len(stream.batch.records)
     while stream.changed:  # only now, because the sink may have decoded the rows
         (field, reason), count = stream.changed.popitem()
-        plugins.count_changed_values(field, reason, count)
-    notices = plugins.notices
+        plugins.notices.count_changed_values(field, reason, count)
+    notices = plugins.notices.pending
     totals = Totals(
         read=read,
         written=written,
@@ -226,9 +232,9 @@ def _build_plan(plugins: JobPlugins, stream: SmallStream, written: int) -> Fixed
         changed=notices.changed,
         schema_changes=notices.schema_changes,
         warnings=notices.warnings,
-        names=_select_names(plugins.binder.found, plugins.stream_name) or None,
+        names=_select_names(plugins.binder.found, plugins.facts.stream_name) or None,
     )
-    return FixedPlan((stream.shard,), streams=(replace(plugins.job.stream, copied=totals),))
+    return FixedPlan((stream.shard,), streams=(replace(plugins.facts.job.stream, copied=totals),))
 
 
 def _select_names(names: BoundNames, stream: str) -> BoundNames:

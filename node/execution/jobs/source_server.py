@@ -46,7 +46,7 @@ class _DeliveredSubject(Subject):
         ask = plugins.process_host.ask
         assert ask is not None
         try:
-            await ask(AwaitDelivery(plugins.spec.sink[0]["task"], plugins.stream_name))
+            await ask(AwaitDelivery(plugins.facts.spec.sink[0]["task"], plugins.facts.stream_name))
         except Refused as refused:
             error = Permanent if refused.problem.status < 500 else Retryable
             raise error(str(refused), code="not-comparable") from None
@@ -66,7 +66,7 @@ class SourceServer:
         ask = self._plugins.process_host.ask
         assert ask is not None
         reader = FrameReader[calls.SourceRequest](calls.SourceRequest, MAX_FRAME_BYTES, is_trusted=False)
-        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.job.key.run, reader)
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.facts.job.key.run, reader)
         async with self._stack:
             try:
                 while (request := await session.receive()) is not None:
@@ -109,15 +109,15 @@ class SourceServer:
         await subject.await_delivery()
         self._rows = rows = StreamRows(subject, name, 0, lambda _: None)
         await rows.open_source(self._stack)
-        job = rows.plugins.job
-        rename_key = rename_site_in_key if rows.plugins.captures_changes else rows.plugins.name_site_key
+        job = rows.plugins.facts.job
+        rename_key = rename_site_in_key if rows.plugins.facts.captures_changes else rows.plugins.facts.name_site_key
         run = SiteRun(
-            stream=rows.plugins.stream_name,
+            stream=rows.plugins.facts.stream_name,
             label=job.stream.label if job.stream else "",
             task_mode=job.mode,
             mode=rows.mode,
             key=rename_key(rows.key),
-            changes=rows.plugins.captures_changes,
+            changes=rows.plugins.facts.captures_changes,
         )
         return calls.SourceDescription(
             run=run,
@@ -160,7 +160,11 @@ class SourceServer:
             state=task.state, last_run=task.last_run, copied_at=task.copied_at, load_ms=task.load_ms
         )
         if (rows := self._rows) is not None:
-            names = {"", self._subject.stream or "", rows.plugins.stream} if self._subject.stream else task.dead_letters
+            names = (
+                {"", self._subject.stream or "", rows.plugins.facts.stream}
+                if self._subject.stream
+                else task.dead_letters
+            )
             state.dead_letters = sum(task.dead_letters.get(name, 0) for name in names)
             state.cursor_filters = [is_wide for is_wide in (False, True) if rows.has_cursor_filter(is_wide=is_wide)]
             state.rejected = rows.rejected[0]

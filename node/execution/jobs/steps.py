@@ -25,14 +25,14 @@ class StepRunner:
     def __init__(self, plugins: JobPlugins, emit: Callable[[JobReport], None]) -> None:
         self._plugins = plugins
         self._emit = emit
-        self.done: int = plugins.job.resume or 0
+        self.done: int = plugins.facts.job.resume or 0
         self.label = ""
         """Names the current step in errors."""
 
     async def run_steps(self) -> bool:
         """Run the steps that remain. Returns True, or raises the error of the first step that fails."""
-        job = self._plugins.job
-        steps = self._plugins.spec.steps
+        job = self._plugins.facts.job
+        steps = self._plugins.facts.spec.steps
         for step in steps[self.done :]:
             self.label = f"the records are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
             self._emit(
@@ -47,10 +47,10 @@ class StepRunner:
 
     async def _run_sql(self, step: StepSpec) -> None:
         plugins = self._plugins
-        (index,) = list_sql_sinks(plugins.spec, plugins.registry)
-        connection = plugins.read_connection(table := plugins.spec.sink[index])
-        allowed = plugins.job.as_caller or (connection is not None and connection.spec.allow_sql)
-        if reason := explain_forbidden_sql(table, isolated=plugins.spec.isolated, allowed=allowed):
+        (index,) = list_sql_sinks(plugins.facts.spec, plugins.facts.registry)
+        connection = plugins.credentials.read_connection(table := plugins.facts.spec.sink[index])
+        allowed = plugins.facts.job.as_caller or (connection is not None and connection.spec.allow_sql)
+        if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
         sink = await plugins.create_sink(index)
         try:
@@ -68,12 +68,12 @@ class StepRunner:
         program = ProgramStep()
         await plugins.initialize_plugin(program, build_program_table(step))
         variables = {
-            "COLLECT_TASK": plugins.spec.name or plugins.job.key.task,
-            "COLLECT_TENANT": plugins.job.tenant,
-            "COLLECT_RUN": plugins.job.sink_run,
-            "COLLECT_RECORDS": str(plugins.job.records),
+            "COLLECT_TASK": plugins.facts.spec.name or plugins.facts.job.key.task,
+            "COLLECT_TENANT": plugins.facts.job.tenant,
+            "COLLECT_RUN": plugins.facts.job.sink_run,
+            "COLLECT_RECORDS": str(plugins.facts.job.records),
         }
-        if plugins.job.as_caller:
+        if plugins.facts.job.as_caller:
             own = {name: value for name, value in read_original_variables().items() if name not in step.env}
             variables = {name: value for name, value in own.items() if not name.startswith(VARIABLE_PREFIX)} | variables
         try:
@@ -87,7 +87,7 @@ class StepRunner:
 
     def _format_output(self, output: bytes) -> str:
         """Return the end of the output on one line. Mask secrets first, because the cut may go through one."""
-        text = mask_secrets(_COLOUR.sub("", output.decode(errors="replace")), self._plugins.secret_values)
+        text = mask_secrets(_COLOUR.sub("", output.decode(errors="replace")), self._plugins.credentials.secret_values)
         line = " | ".join(filter(None, (" ".join(part.split()) for part in text.splitlines())))
         return f"; output: {'…' * (len(line) > MAX_SHOWN_OUTPUT)}{line[-MAX_SHOWN_OUTPUT:]}" if line else ""
 

@@ -107,12 +107,12 @@ async def read_sample(
 
     `stream`: the one to read, if there are several. By default the first that has records.
     """
-    result = Sample(source=plugins.source)
+    result = Sample(source=plugins.facts.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
             source = await plugins.create_source()
             stack.push_async_callback(source.shutdown)
-            if plugins.captures_changes:
+            if plugins.facts.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
             else:
                 await _sample_streams(result, source, plugins, stream, max_records, queues=queues)
@@ -137,9 +137,9 @@ async def _sample_streams(
     await source.check_connection()
     for narrowed in await _narrow_to_streams(result, source, plugins, stream):
         plans = await source.plan(narrowed.build_request())
-        result.stream = narrowed.stream_name
+        result.stream = narrowed.facts.stream_name
         result.shards = len(plans)
-        if queues or plugins.replayable:
+        if queues or plugins.facts.replayable:
             try:
                 await _fill_sample(result, source, narrowed, plans, max_records)
             finally:  # also when the time is up
@@ -152,10 +152,10 @@ async def _sample_streams(
 
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
     """Sample a source that `captures_changes`. Its `collect` would create objects on the server, such as a slot."""
-    changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
+    changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
     preview = await require_capability(source, FollowsLog).preview_changes(changes)
     modes = ["upsert" if changes.mirrors else "append"]
-    find_unmatched_patterns(plugins, [*preview.keys])
+    find_unmatched_patterns(plugins.facts, [*preview.keys])
     await bind_shared_names(plugins, [*preview.keys])
     result.shards = 1
     result.warnings = preview.warnings
@@ -177,15 +177,15 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
 
 async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins, wanted: str) -> Iterable[JobPlugins]:
     """List the streams in `result`, and return the plugins of each that may give the sample."""
-    if not collects_several_streams(plugins, source):
+    if not collects_several_streams(plugins.facts, source):
         if wanted:
             raise Permanent("has a single stream; leave out --stream", code="options")
         await bind_shared_names(plugins)
         narrowed = await narrow_to_only_stream(plugins, source)
-        result.streams = [describe_stream_plan(narrowed.job.stream)] if narrowed.job.stream else []
+        result.streams = [describe_stream_plan(narrowed.facts.job.stream)] if narrowed.facts.job.stream else []
         return [narrowed]
     chosen = await RunPlanner(
-        plugins, JobControl(), lambda error, _: (mask_secrets(str(error), plugins.secret_values), False)
+        plugins, JobControl(), lambda error, _: (mask_secrets(str(error), plugins.credentials.secret_values), False)
     ).choose_streams(source)
     result.streams = [*map(describe_stream_plan, chosen)]
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
@@ -205,12 +205,12 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
     def format_value(value: Any) -> str:
         if not isinstance(value, str):
             value = msgspec.json.encode(value, enc_hook=repr).decode()
-        masked = replace_surrogates(mask_record(value, plugins.secret_values))
+        masked = replace_surrogates(mask_record(value, plugins.credentials.secret_values))
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
-    if plugins.job.hints.get(TABLES_HINT):
-        return Sample(source=plugins.source, tables=await list_source_tables(plugins))
-    stream = str(plugins.job.hints.get(STREAM_HINT, ""))
+    if plugins.facts.job.hints.get(TABLES_HINT):
+        return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
+    stream = str(plugins.facts.job.hints.get(STREAM_HINT, ""))
     result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False, stream=stream)
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
     result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
@@ -262,7 +262,9 @@ async def _fill_sample(
             stack.push_async_callback(close_stream, batches)
             async for batch in batches:
                 check_batch_type(batch)
-                letters = DeadLetters("", secrets=plugins.secret_values, list_hidden=plugins.list_hidden_fields)
+                letters = DeadLetters(
+                    "", secrets=plugins.credentials.secret_values, list_hidden=plugins.list_hidden_fields
+                )
                 if changes:
                     transformed = await transforms.transform_batch(batch, letters)
                 else:
@@ -295,7 +297,7 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         is_text = field.inferred and field.type.kind == "text" and values and all(type(v) is str for v in values)
         result.fields[name] = _describe_texts(values) if is_text else str(field.type)
     result.columns = {}
-    for index, table in enumerate(plugins.spec.sink):
+    for index, table in enumerate(plugins.facts.spec.sink):
         sink, options = plugins.read_sink_options(index)
         chosen = {name: sink.choose_column(options, field) for name, field in fields.items()}
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:

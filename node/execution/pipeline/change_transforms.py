@@ -59,10 +59,10 @@ from state.facts import Fields
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
     """Return the transforms for the kind of source that the job has."""
-    if plugins.follows_log:
+    if plugins.facts.follows_log:
         return ChangeTransforms(plugins)
-    compares_runs = plugins.registry.get_source(plugins.source).compares_runs
-    return ComparedTransforms(plugins) if compares_runs and plugins.spec.transform else ShardTransforms(plugins)
+    compares_runs = plugins.facts.registry.get_source(plugins.facts.source).compares_runs
+    return ComparedTransforms(plugins) if compares_runs and plugins.facts.spec.transform else ShardTransforms(plugins)
 
 
 class ComparedTransforms(TracedTransforms):
@@ -73,7 +73,7 @@ class ComparedTransforms(TracedTransforms):
         if not any(kinds):
             return self.apply(batch, letters)
         rows = remove_fields(batch, [CHANGE])
-        is_replay = bool(self._plugins.job.letters)
+        is_replay = bool(self._plugins.facts.job.letters)
         deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
         others = sorted({*range(len(kinds))}.difference(deletes))
         given = replace(rows, records=take_records(rows.records, others))
@@ -82,7 +82,7 @@ class ComparedTransforms(TracedTransforms):
         results = _renumber_groups(traced, others)
         if deletes:
             keys = replace(rows, records=take_records(rows.records, deletes))
-            key = next((table["key"] for table in self._plugins.spec.sink if table.get("key")), ())
+            key = next((table["key"] for table in self._plugins.facts.spec.sink if table.get("key")), ())
             results |= _renumber_groups(self.find_keys(narrow_batch(keys, [*keys.records[0]]), key), deletes)
         records = [record | {CHANGE: kinds[number]} for number in sorted(results) for record in results[number]]
         declared = [field for field in batch.schema.fields if field.name == CHANGE and traced.batch.schema.fields]
@@ -96,7 +96,7 @@ class ChangeTransforms(ShardTransforms):
     def __init__(self, plugins: JobPlugins) -> None:
         super().__init__(plugins)
         self._tables: dict[str, TableTransforms] = {}
-        self.needed = self.needed or reshapes_rows(plugins.spec)
+        self.needed = self.needed or reshapes_rows(plugins.facts.spec)
 
     async def open(self, stream: str = "") -> None:  # noqa: ARG002 -- each table has its own
         self._tables = {}
@@ -109,9 +109,9 @@ class ChangeTransforms(ShardTransforms):
         if not (batch.stream or batch.records):  # a checkpoint
             return batch
         if batch.stream not in self._tables:
-            spec = self._plugins.spec
+            spec = self._plugins.facts.spec
             steps = [*spec.transform, *streams.merge_stream_rules(spec, batch.stream).transform]
-            job = replace(self._plugins.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
+            job = replace(self._plugins.facts.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
             self._tables[batch.stream] = TableTransforms(self._plugins.derive_plugins(job), self._plugins)
             await self._tables[batch.stream].open(batch.stream)
         table = self._tables[batch.stream]
@@ -148,13 +148,14 @@ class TableTransforms(TracedTransforms):
     """The transforms of one table. `plugins` has them in its spec, and `task` is the job that reports to the user."""
 
     def __init__(self, plugins: JobPlugins, task: JobPlugins) -> None:
+        facts = plugins.facts
         super().__init__(plugins)
         self._task = task
-        self._mirrors = holds_mirror(plugins.spec, plugins.registry)
+        self._mirrors = holds_mirror(facts.spec, facts.registry)
         self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE, LOG_POSITION)
-        self._publishes = publishes_changes(plugins.spec, plugins.registry)
-        self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
-        self._keyed_sinks = [table for table in plugins.spec.sink if table.get("mode") == "upsert" or self._publishes]
+        self._publishes = publishes_changes(facts.spec, facts.registry)
+        self._steps = [streams.bind_transform(facts.registry, table) for table in facts.spec.transform]
+        self._keyed_sinks = [table for table in facts.spec.sink if table.get("mode") == "upsert" or self._publishes]
         self._needs_key = bool(self._keyed_sinks)
         self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
         self._has_whole_key = False
@@ -198,7 +199,7 @@ class TableTransforms(TracedTransforms):
 
     def _choose_key(self, rows: Batch) -> tuple[str, ...]:
         """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
-        spec = self._plugins.spec
+        spec = self._plugins.facts.spec
         fields = rows.schema.fields if self._declares_fields else ()
         stream = Stream(name=rows.stream, schema=Schema(fields, self._source_key))
         traced, obstacle = streams.trace_source_key(stream, self._steps)
@@ -212,7 +213,9 @@ class TableTransforms(TracedTransforms):
             remedy = "set key to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
-        return tuple(spellings.get(name.casefold(), name) for name in self._plugins.drop_site_field(key, rows.stream))
+        return tuple(
+            spellings.get(name.casefold(), name) for name in self._plugins.facts.drop_site_field(key, rows.stream)
+        )
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Bind the names of a table without transforms, and hold back its new columns."""
@@ -386,7 +389,7 @@ class TableTransforms(TracedTransforms):
 
     def _warn_of_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
         if len(collect_identities(results, self._key)) < len(results):
-            self._task.warn(
+            self._task.notices.warn(
                 f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of them, "
                 "and loses it when any of them is deleted; set key to the fields that identify a row"
             )
@@ -399,7 +402,7 @@ class TableTransforms(TracedTransforms):
         return Permanent(
             f"table {rows.stream}: the log has only the {', '.join(self._source_key)} of a changed or deleted row, and "
             f"{problem} from that. Keep the primary key as the key; or {remedy}, and then run "
-            f"`{self._task.format_run_command('--full-refresh', rows.stream if several else '')}`",
+            f"`{self._task.facts.format_run_command('--full-refresh', rows.stream if several else '')}`",
             code="key",
         )
 
@@ -408,7 +411,7 @@ class TableTransforms(TracedTransforms):
         marks = {*self._reserved}
         if not self._has_warned and any(record.keys() <= marks for record in result.records):
             self._has_warned = True
-            await self._task.raise_alert(
+            await self._task.notices.raise_alert(
                 f"table {result.stream}: a transform drops {', '.join(self._source_key)}, so the history cannot tell "
                 "which row a delete is for; keep these columns, or mask them with hash"
             )

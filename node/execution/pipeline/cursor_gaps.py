@@ -12,6 +12,8 @@ import textwrap
 from collections.abc import Sequence
 
 from collect_node.plugin.tables import DELETED_AT
+from node.execution.host.facts import JobFacts
+from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.rewinds import format_gap
 
@@ -24,8 +26,8 @@ _ADDED_COLUMN = re.compile(r"(?:^|: )column (.+?) was added as ")
 
 def compare_columns(plugins: JobPlugins, columns: Sequence[str]) -> tuple[list[str], dict[str, list[str]]]:
     """Return the gaps that new columns leave, and what to add to the source state."""
-    known = plugins.job.notes.get(COLUMNS_KEY)
-    if plugins.job.since is None or known == [*columns]:
+    known = plugins.facts.job.notes.get(COLUMNS_KEY)
+    if plugins.facts.job.since is None or known == [*columns]:
         return [], {}
     new = [name for name in columns if known and name not in known]
     return _describe_new_columns(plugins, new), {COLUMNS_KEY: [*columns]}
@@ -33,39 +35,39 @@ def compare_columns(plugins: JobPlugins, columns: Sequence[str]) -> tuple[list[s
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
-    added = [match[1] for text in plugins.notices.schema_changes if (match := _ADDED_COLUMN.search(text))]
+    added = [match[1] for text in plugins.notices.pending.schema_changes if (match := _ADDED_COLUMN.search(text))]
     for gap in _describe_new_columns(plugins, [name for name in added if name != DELETED_AT]):
-        _warn_of_gap(plugins, gap)
+        _warn_of_gap(plugins.facts, plugins.notices, gap)
 
 
-def warn_of_shared_cursor(plugins: JobPlugins) -> None:
-    if plugins.job.cursor is not None:
+def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
+    if facts.job.cursor is not None:
         problem = "all parents share one cursor, so the older records of a new parent are left out"
-        _warn_of_gap(plugins, f"{problem}; to copy them, run `{_format_reload_command(plugins)}`")
+        _warn_of_gap(facts, notices, f"{problem}; to copy them, run `{_format_reload_command(facts)}`")
 
 
-def _warn_of_gap(plugins: JobPlugins, gap: str) -> None:
-    if warning := format_gap(plugins, gap):
-        plugins.warn(warning)
+def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str) -> None:
+    if warning := format_gap(facts, gap):
+        notices.warn(warning)
 
 
 def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
-    if not names or plugins.job.cursor is None or not _copies_new_columns(plugins):
+    if not names or plugins.facts.job.cursor is None or not _copies_new_columns(plugins):
         return []
-    place = f" of {plugins.stream_name}" if plugins.stream_name else ""
+    place = f" of {plugins.facts.stream_name}" if plugins.facts.stream_name else ""
     listed = textwrap.shorten(", ".join(sorted({*names})), MAX_NAMES_LENGTH, placeholder=" ...")
     problem = f"new columns{place} are NULL in the earlier rows: {listed}"
-    return [f"{problem}; to fill them, run `{_format_reload_command(plugins)}`"]
+    return [f"{problem}; to fill them, run `{_format_reload_command(plugins.facts)}`"]
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
     """A mask or a schema policy may leave new columns out. They then report that themselves."""
-    has_policy = plugins.binder.hides or any(step["plugin"] == "schema" for step in plugins.spec.transform)
-    return not has_policy or plugins.binder.describe_stream(plugins.stream_name).evolves
+    has_policy = plugins.binder.hides or any(step["plugin"] == "schema" for step in plugins.facts.spec.transform)
+    return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
 
 
-def _format_reload_command(plugins: JobPlugins) -> str:
+def _format_reload_command(facts: JobFacts) -> str:
     """A sink that appends would get each row twice from --reload."""
-    if all(sink.get("mode") == "upsert" for sink in plugins.spec.sink):
-        return plugins.format_run_command("--reload")
-    return plugins.format_run_command("--full-refresh", plugins.stream_name)
+    if all(sink.get("mode") == "upsert" for sink in facts.spec.sink):
+        return facts.format_run_command("--reload")
+    return facts.format_run_command("--full-refresh", facts.stream_name)

@@ -18,6 +18,7 @@ from collect_node.plugin import Batch, Permanent, Record, Rejected, Verifiable
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
+from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import list_first_records
 from node.spec.effective import deletes_rows
@@ -70,50 +71,51 @@ def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCo
 
 async def refuse_empty_result(plugins: JobPlugins, counts: JobCounts) -> None:
     """Raise Permanent if publishing the run would replace rows by nothing. `counts`: those of the run or its stream."""
-    if counts.written or plugins.job.letters:
+    if counts.written or plugins.facts.job.letters:
         return
-    reason = explain_empty_result(plugins.spec, plugins.registry, counts)
+    reason = explain_empty_result(plugins.facts.spec, plugins.facts.registry, counts)
     if not reason:
         return
-    for index in range(len(plugins.spec.sink)):
+    for index in range(len(plugins.facts.spec.sink)):
         if await _would_lose_rows(plugins, index):
             raise Permanent(reason, code=EMPTY_INPUT)
 
 
 async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
-    job = plugins.job
-    table = plugins.spec.sink[index]
-    sink = plugins.get_sink_traits(index)
-    replaces = replaces_rows(plugins, index)
+    facts = plugins.facts
+    job = facts.job
+    table = facts.spec.sink[index]
+    sink = facts.get_sink_traits(index)
+    replaces = replaces_rows(facts, index)
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
-    if "replace" not in sink.modes or plugins.captures_changes or not (replaces or begins_generation):
+    if "replace" not in sink.modes or facts.captures_changes or not (replaces or begins_generation):
         return False
     if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
         # A site that was installed again has no history, and is told to take over what the main mesh has.
-        return job.had_records or bool(plugins.writes_to_buffer and job.past and job.past.accept_sink)
+        return job.had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)
     content = await plugins.read_sink_content(index)
     return content.has_records and (replaces or content.history.generation < job.generation)
 
 
-def replaces_rows(plugins: JobPlugins, index: int) -> bool:
+def replaces_rows(facts: JobFacts, index: int) -> bool:
     """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
-    table = plugins.spec.sink[index]
-    if not plugins.job.replaces or "replace" not in plugins.get_sink_traits(index).modes:
+    table = facts.spec.sink[index]
+    if not facts.job.replaces or "replace" not in facts.get_sink_traits(index).modes:
         return False
-    return plugins.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
+    return facts.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
 
 
-def reject_error_document(plugins: JobPlugins, batch: Batch, *, is_first: bool) -> Batch:
+def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
     """Turn an error document into rejected rows if it would replace data. `is_first`: the shard has no records yet."""
-    if not batch.records or not plugins.job.replaces or plugins.job.letters:
+    if not batch.records or not facts.job.replaces or facts.job.letters:
         return batch
-    if not any(replaces_rows(plugins, index) for index in range(len(plugins.spec.sink))):
+    if not any(replaces_rows(facts, index) for index in range(len(facts.spec.sink))):
         return batch
-    if plugins.registry.get_source(plugins.source).reads_tables:
+    if facts.registry.get_source(facts.source).reads_tables:
         return batch
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
-    is_message = is_first and len(batch.records) == 1 and plugins.spec.expect.records != 1 and _is_error_message(first)
+    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_error_message(first)
     if column is None and not is_message:
         return batch
     if column is None and all(value is None for value in first.values()):  # such as `{}`

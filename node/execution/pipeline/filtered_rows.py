@@ -49,16 +49,18 @@ class FilteredRows:
     """Follows one key, which the sinks with these `indexes` upsert by."""
 
     def __init__(self, plugins: JobPlugins, key: Sequence[str], indexes: Sequence[int], *, is_resumed: bool) -> None:
-        job = plugins.job
+        facts = plugins.facts
+        job = facts.job
         self.indexes = indexes
         self._plugins = plugins
-        self._key = plugins.drop_site_field(key)
-        self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
+        self._facts = facts
+        self._key = facts.drop_site_field(key)
+        self._steps = [streams.bind_transform(facts.registry, table) for table in facts.spec.transform]
         self._transforms = TracedTransforms(plugins)
-        source = plugins.registry.get_source(plugins.source)
+        source = facts.registry.get_source(facts.source)
         self._is_unordered = source.repeats_keys
         self._reads_tables = source.reads_tables
-        self._asks_for_deletes = all(deletes_rows(plugins.spec.sink[index]) for index in indexes)
+        self._asks_for_deletes = all(deletes_rows(facts.spec.sink[index]) for index in indexes)
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[Identity] = set()
         """The keys that this shard has written, where they matter."""
@@ -113,7 +115,7 @@ class FilteredRows:
         )
 
     def _name_stream(self, batch: Batch) -> str:
-        return self._plugins.stream_name or batch.stream
+        return self._facts.stream_name or batch.stream
 
     def _is_key_repeated(self, batch: Batch) -> bool:
         return self._plugins.binder.is_bound(self._name_stream(batch), _REPEATED_KEY)
@@ -148,7 +150,7 @@ class FilteredRows:
         """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
         names = [*self._key, *primary]
         records = take_records(keys.records, [*gone.values()])
-        readable = [index for index in self.indexes if self._plugins.get_sink_traits(index).has(Comparable)]
+        readable = [index for index in self.indexes if self._facts.get_sink_traits(index).has(Comparable)]
         is_plain = all(isinstance(record.get(name), _PLAIN_CLASSES) for record in records for name in names)
         if not (primary and readable and is_plain):
             return None
@@ -227,7 +229,7 @@ class FilteredRows:
         return gone
 
     def _list_versions(self, batch: Batch) -> Sequence[object]:
-        section = self._plugins.spec.incremental
+        section = self._facts.spec.incremental
         return list_values(batch.records, section.field) if section else ()
 
     def _drop_earlier_versions(self, result: Batch, gone: set[Identity]) -> Batch:
@@ -241,23 +243,23 @@ class FilteredRows:
         """Each key comes with its version, so that an old record does not remove a newer row; see `versions`."""
         narrowed = narrow_batch(keys, self._key)
         records: list[Record] = [narrowed.records[index] for index in indexes]
-        section = self._plugins.spec.incremental
+        section = self._facts.spec.incremental
         if section and self._is_unordered:
             versions = self._list_versions(batch)
             origins = [(keys.origins or ())[index] for index in indexes]
-            field = self._plugins.trace_cursor_field() or section.field
+            field = self._facts.trace_cursor_field() or section.field
             records = [{field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
         schema = Schema(narrowed.schema.fields, tuple(self._key))
         return Batch(batch.stream, records, batch.start, batch.start, schema=schema, removes=True)
 
     def _warn_of_shared_key(self, problem: str, remedy: str) -> None:
-        self._plugins.warn(
+        self._plugins.notices.warn(
             f"the key {', '.join(self._key)} {problem}, so a row that the transforms now drop may have removed the "
             f'copy of another row; choose a unique key, {remedy}, or set on_delete = "keep" in the sink'
         )
 
     def _warn_of_stale_rows(self, reason: str) -> None:
-        self._plugins.warn(
+        self._plugins.notices.warn(
             f"a row that the transforms now drop keeps its earlier version in the copy: {reason}; compute the key with "
             'the transform `fields`, or set on_delete = "keep" in the sink'
         )
@@ -268,10 +270,11 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
 
     `is_resumed`: a sink has committed records of this shard.
     """
-    spec = plugins.spec
-    if plugins.job.mode != "incremental" or plugins.job.letters or plugins.follows_log:
+    facts = plugins.facts
+    spec = facts.spec
+    if facts.job.mode != "incremental" or facts.job.letters or facts.follows_log:
         return []
-    steps = [streams.bind_transform(plugins.registry, table) for table in spec.transform]
+    steps = [streams.bind_transform(facts.registry, table) for table in spec.transform]
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):
         return []
     indexes: dict[tuple[str, ...], list[int]] = {}

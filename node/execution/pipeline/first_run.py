@@ -39,26 +39,26 @@ MAX_PLANNED_BYTES = 64 << 10
 
 def may_commit_first_run(plugins: JobPlugins) -> bool:
     """Check whether the job begins the first full run of a task, and its only sink can store such a run in one step."""
-    job = plugins.job
-    spec = plugins.spec
-    past = plugins.job.past
+    job = plugins.facts.job
+    spec = plugins.facts.spec
+    past = plugins.facts.job.past
     if len(spec.sink) != 1 or past is None or past.last_run or past.later_runs or past.accept_sink:
         return False
     if job.mode != "full" or job.attempt > 1 or job.generation or job.origin or job.resume is not None or job.letters:
         return False
     if job.sink_nodes:
         return False
-    sink = plugins.registry.get_sink(str(spec.sink[0]["plugin"]))
-    source = plugins.registry.get_source(plugins.source)
+    sink = plugins.facts.registry.get_sink(str(spec.sink[0]["plugin"]))
+    source = plugins.facts.registry.get_source(plugins.facts.source)
     rereadable = source.replayable and not source.acknowledges
     return rereadable and issubclass(sink, CommitsFirstRun) and spec.sink[0].get("mode") in sink.first_run_modes
 
 
 def is_small_first_run(plugins: JobPlugins, source: Source) -> bool:
     """Check whether the job that has planned with this source should try `publish_small_run`."""
-    limits = plugins.spec.limits
+    limits = plugins.facts.spec.limits
     size = source.planned_bytes
-    limited = limits.rate or limits.rate_key or limits.shards or plugins.stream_name
+    limited = limits.rate or limits.rate_key or limits.shards or plugins.facts.stream_name
     return size is not None and size <= MAX_PLANNED_BYTES and not limited and may_commit_first_run(plugins)
 
 
@@ -66,9 +66,9 @@ async def publish_small_run(plugins: JobPlugins, plan: FixedPlan, control: JobCo
     """Run the only shard of a plan, and offer both to the sink. Returns the fields of the report; none if declined."""
     if len(plan.shards) != 1:
         return {}
-    key = replace(plugins.job.key, kind="shard", shard=plan.shards[0].key)
+    key = replace(plugins.facts.job.key, kind="shard", shard=plan.shards[0].key)
     shard = plugins.derive_plugins(
-        replace(plugins.job, key=key, plan=plan.shards[0], schema=plan.schema, dead_budget=0)
+        replace(plugins.facts.job, key=key, plan=plan.shards[0], schema=plan.schema, dead_budget=0)
     )
     sinks = DeferredSinks(shard, msgspec.to_builtins(plan))
     pipeline = Pipeline(shard, plugins.process_host, control, lambda _: None, sinks)
@@ -140,16 +140,16 @@ class DeferredSinks(ShardSinks):
         plugins = self._plugins
         sink = self._sinks[0]
         batches = [sink.cipher.encrypt_batch(batch) for batch, _ in held]
-        assert plugins.job.past is not None
+        assert plugins.facts.job.past is not None
         if not sink.plugin.typed:
             changed: list[str] = []
             batches = [to_json_batch(batch, lambda field, *_: changed.append(field)) for batch in batches]
             if changed:  # they are counted when the sink is written as usual
                 return False
         self.step = sink.step
-        identity = encode_identity(build_identity(plugins, 0, plugins.job.past))
+        identity = encode_identity(build_identity(plugins, 0, plugins.facts.job.past))
         run = FirstRun(
-            context=plugins.build_sink_context(0),
+            context=plugins.facts.build_sink_context(0),
             identity=identity,
             batches=batches,
             position=sink.cipher.encrypt(position),

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
+from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.remote.buffer_calls import UsedKey
 from node.spec.masks import get_mask_secret, list_mask_secrets
@@ -54,31 +55,33 @@ class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def bind_run_keys(plugins: JobPlugins) -> None:
     """Bind the keys to a run that has not written a row yet."""
-    if not plugins.follows_log:
-        for secret in _list_secrets(plugins):
-            _bind_run_key(plugins, secret, plugins.read_first_secret(secret))
+    if not plugins.facts.follows_log:
+        for secret in _list_secrets(plugins.facts):
+            _bind_run_key(plugins, secret, plugins.credentials.read_first_secret(secret))
 
 
 def bind_table_keys(plugins: JobPlugins) -> None:
     """If the sinks keep rows, bind the keys to the job's table or change stream, unless it has bindings already."""
-    table = plugins.stream_name
-    reset = _find_newest_reset(plugins)
-    for secret in _list_secrets(plugins):
+    facts = plugins.facts
+    table = facts.stream_name
+    reset = _find_newest_reset(facts)
+    for secret in _list_secrets(facts):
         known = _list_known(plugins, table, secret)
-        if _keeps_rows(plugins) and not _select_of_table(known, plugins.job.generation, reset):
-            _bind_table_key(plugins, table, secret, plugins.read_first_secret(secret), reset)
+        if _keeps_rows(facts) and not _select_of_table(known, facts.job.generation, reset):
+            _bind_table_key(plugins, table, secret, plugins.credentials.read_first_secret(secret), reset)
 
 
 def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
     """Bind the keys of a run without a plan. Warn if it continues rows of which neither mesh nor sink has a binding."""
+    facts = plugins.facts
     if not is_resumed:
         bind_run_keys(plugins)
-    elif plugins.job.resume is None and not plugins.writes_to_buffer:
-        for secret in _list_secrets(plugins):
-            if not _list_known(plugins, plugins.stream_name, secret):
-                plugins.warn(
+    elif facts.job.resume is None and not facts.writes_to_buffer:
+        for secret in _list_secrets(facts):
+            if not _list_known(plugins, facts.stream_name, secret):
+                plugins.notices.warn(
                     f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
-                    f"unknown; if it has changed since, run `{plugins.format_run_command('--full-refresh')}`"
+                    f"unknown; if it has changed since, run `{facts.format_run_command('--full-refresh')}`"
                 )
     bind_table_keys(plugins)
 
@@ -89,14 +92,15 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
     `published`: for a replay or a comparison, the run that the sink has published, or "" if it cannot tell. A replay
     then takes the run of its dead letter, because a run that replaces the table also discards the earlier dead letters.
     """
-    job = plugins.job
-    table = batch.stream if plugins.follows_log else plugins.stream_name  # a replay cannot name a single stream
+    facts = plugins.facts
+    job = facts.job
+    table = batch.stream if facts.follows_log else facts.stream_name  # a replay cannot name a single stream
     letter_run = job.letter_runs[batch.end - 1] if job.letter_runs else ""
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
         known = _list_known(plugins, table, secret)
-        reset = find_last_reset(job.stream_resets, table) if plugins.captures_changes else 0
-        of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(plugins) else []
-        if plugins.follows_log:
+        reset = find_last_reset(job.stream_resets, table) if facts.captures_changes else 0
+        of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(facts) else []
+        if facts.follows_log:
             inherited = _select_of_table(_list_known(plugins, "", secret), job.generation, reset)
         else:
             inherited = _select_of_run(known, job.sink_run if published is None else published or letter_run)
@@ -105,41 +109,46 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
         if not all(binding.has_key(key) for binding in expected):
             raise _explain_changed_key(plugins, table, secret)
         if job.letter_runs and job.passed[batch.end - 1] > step:
-            _check_masked_letter(plugins, known, letter_run, key)
-        if plugins.writes_to_buffer and not buffered:
-            check_value = _compute_check_value(key, _derive_salt(plugins))
+            _check_masked_letter(facts, known, letter_run, key)
+        if facts.writes_to_buffer and not buffered:
+            check_value = _compute_check_value(key, _derive_salt(facts))
             plugins.buffer_facts.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
-        if _keeps_rows(plugins) and not of_table:
+        if _keeps_rows(facts) and not of_table:
             _bind_table_key(plugins, table, secret, key, reset)
-        if job.letters and not plugins.follows_log:  # the sink then names the replay as its published run
+        if job.letters and not facts.follows_log:  # the sink then names the replay as its published run
             _bind_run_key(plugins, secret, key)
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
     """Take the bindings from the identity in a sink. Those of another task count only if its rows are kept."""
-    generation = plugins.job.generation
+    facts = plugins.facts
+    generation = facts.job.generation
     if is_own:
         for binding in stored:
-            _record_binding(plugins, plugins.stream_name, binding)
-    elif _keeps_rows(plugins):
+            _record_binding(plugins, facts.stream_name, binding)
+    elif _keeps_rows(facts):
         for binding in _iter_stored(stored, generation, history.run if history.generation == generation else ""):
-            kept = replace(binding, generation=generation, reset=_find_newest_reset(plugins))
-            _record_binding(plugins, plugins.stream_name, kept)
+            kept = replace(binding, generation=generation, reset=_find_newest_reset(facts))
+            _record_binding(plugins, facts.stream_name, kept)
 
 
 def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory) -> None:
     """Let a comparison without state use the keys of the rows that a sink has. `stored`: from its identity."""
     for binding in _iter_stored(stored, history.generation, history.run):
-        _record_binding(plugins, plugins.stream_name, replace(binding, run="", generation=None))
+        _record_binding(plugins, plugins.facts.stream_name, replace(binding, run="", generation=None))
 
 
 def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> None:
     """Warn if a history that is never replaced starts over with another key. `stored`: from its identity."""
-    now = (plugins.job.generation, _find_newest_reset(plugins))
-    for secret in _list_secrets(plugins):
+    now = (plugins.facts.job.generation, _find_newest_reset(plugins.facts))
+    for secret in _list_secrets(plugins.facts):
         versions = {(binding.generation or 0, binding.reset): binding for binding in stored if binding.secret == secret}
-        if versions and max(versions) < now and not versions[max(versions)].has_key(plugins.read_first_secret(secret)):
-            plugins.warn(
+        if (
+            versions
+            and max(versions) < now
+            and not versions[max(versions)].has_key(plugins.credentials.read_first_secret(secret))
+        ):
+            plugins.notices.warn(
                 f"the mask_key {secret} has changed, and the history keeps its earlier records, so equal values have "
                 "different hashes before and after this reload; to avoid that, write the history to a new folder"
             )
@@ -150,22 +159,22 @@ def list_bindings(plugins: JobPlugins, table: str) -> list[KeyBinding]:
     return [msgspec.json.decode(name.removeprefix(_PREFIX), type=KeyBinding) for name in names]
 
 
-def has_mask_keys(plugins: JobPlugins) -> bool:
-    return bool(_list_secrets(plugins))
+def has_mask_keys(facts: JobFacts) -> bool:
+    return bool(_list_secrets(facts))
 
 
 def _list_known(plugins: JobPlugins, table: str, secret: str) -> list[KeyBinding]:
     return [binding for binding in list_bindings(plugins, table) if binding.secret == secret]
 
 
-def _list_secrets(plugins: JobPlugins) -> list[str]:
-    steps = list_all_transforms(plugins.spec) if plugins.follows_log else plugins.spec.transform
+def _list_secrets(facts: JobFacts) -> list[str]:
+    steps = list_all_transforms(facts.spec) if facts.follows_log else facts.spec.transform
     return list_mask_secrets(steps)
 
 
 def _iter_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], table: str) -> Iterator[tuple[int, str, str]]:
     """Yield the index of each transform that may hash a field of this table, and the name and value of its secret."""
-    for index, (step, transform) in enumerate(zip(plugins.spec.transform, transforms, strict=True)):
+    for index, (step, transform) in enumerate(zip(plugins.facts.spec.transform, transforms, strict=True)):
         if (secret := get_mask_secret(step)) and (not table or _hashes_table(plugins, transform, table)):
             yield index, secret, transform.options.mask_key
 
@@ -178,12 +187,12 @@ def _hashes_table(plugins: JobPlugins, transform: Transform, table: str) -> bool
     return has_field and transform.options.stream in ("", table)
 
 
-def _keeps_rows(plugins: JobPlugins) -> bool:
-    return plugins.job.mode != "full" or any(map(plugins.keeps_deleted_rows, range(len(plugins.spec.sink))))
+def _keeps_rows(facts: JobFacts) -> bool:
+    return facts.job.mode != "full" or any(map(facts.keeps_deleted_rows, range(len(facts.spec.sink))))
 
 
-def _find_newest_reset(plugins: JobPlugins) -> int:
-    return max(plugins.job.stream_resets.values(), default=0) if plugins.captures_changes else 0
+def _find_newest_reset(facts: JobFacts) -> int:
+    return max(facts.job.stream_resets.values(), default=0) if facts.captures_changes else 0
 
 
 def _iter_stored(stored: Sequence[KeyBinding], generation: int, run: str) -> Iterator[KeyBinding]:
@@ -203,14 +212,14 @@ def _select_of_buffer(plugins: JobPlugins, table: str, secret: str, reset: int) 
     used = plugins.buffer_facts.mask_keys.get((table, secret))
     if used is None or used.reset < reset:
         return []
-    return [KeyBinding(secret=secret, salt=_derive_salt(plugins), check_value=used.check_value, run="")]
+    return [KeyBinding(secret=secret, salt=_derive_salt(plugins.facts), check_value=used.check_value, run="")]
 
 
 def _select_before_reload(plugins: JobPlugins, known: Sequence[KeyBinding], reset: int) -> list[KeyBinding]:
     """A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the last one."""
     generations = [binding.generation for binding in known if binding.generation is not None]
-    earlier = [generation for generation in generations if generation < plugins.job.generation]
-    if not (earlier and plugins.buffer_facts.is_reload and _keeps_rows(plugins)):
+    earlier = [generation for generation in generations if generation < plugins.facts.job.generation]
+    if not (earlier and plugins.buffer_facts.is_reload and _keeps_rows(plugins.facts)):
         return []
     return _select_of_table(known, max(earlier), reset)
 
@@ -226,10 +235,10 @@ def _select_latest(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
     return [binding for binding in earlier if binding.run == latest]
 
 
-def _check_masked_letter(plugins: JobPlugins, known: Sequence[KeyBinding], run: str, key: str) -> None:
+def _check_masked_letter(facts: JobFacts, known: Sequence[KeyBinding], run: str, key: str) -> None:
     """Raise Permanent if a dead letter of this run has the hashes of another key. It may outlive a full refresh."""
     of_tables = [binding for binding in known if binding.generation is not None]
-    for binding in _select_latest(of_tables, run) if _keeps_rows(plugins) else _select_of_run(known, run):
+    for binding in _select_latest(of_tables, run) if _keeps_rows(facts) else _select_of_run(known, run):
         if not binding.has_key(key):
             raise Permanent(
                 f"a dead letter of run {run} was masked with an earlier value of the mask_key {binding.secret}, so "
@@ -240,25 +249,25 @@ def _check_masked_letter(plugins: JobPlugins, known: Sequence[KeyBinding], run: 
 
 def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
     """Record only a change, so that the bindings do not grow with the number of runs."""
-    run = plugins.job.sink_run
-    current = _select_of_run(_list_known(plugins, plugins.stream_name, secret), run)
+    run = plugins.facts.job.sink_run
+    current = _select_of_run(_list_known(plugins, plugins.facts.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):
-        _record_binding(plugins, plugins.stream_name, _create_binding(plugins, secret, key, run))
+        _record_binding(plugins, plugins.facts.stream_name, _create_binding(plugins.facts, secret, key, run))
 
 
 def _bind_table_key(plugins: JobPlugins, table: str, secret: str, key: str, reset: int) -> None:
-    binding = _create_binding(plugins, secret, key, plugins.job.key.run)
-    _record_binding(plugins, table, replace(binding, generation=plugins.job.generation, reset=reset))
+    binding = _create_binding(plugins.facts, secret, key, plugins.facts.job.key.run)
+    _record_binding(plugins, table, replace(binding, generation=plugins.facts.job.generation, reset=reset))
 
 
-def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> KeyBinding:
-    salt = _derive_salt(plugins)
+def _create_binding(facts: JobFacts, secret: str, key: str, run: str) -> KeyBinding:
+    salt = _derive_salt(facts)
     return KeyBinding(secret=secret, salt=salt, check_value=_compute_check_value(key, salt), run=run)
 
 
-def _derive_salt(plugins: JobPlugins) -> str:
+def _derive_salt(facts: JobFacts) -> str:
     """All sites of a task use its id in the main mesh, which can then compare their keys."""
-    task = plugins.spec.sink[0]["task"] if plugins.writes_to_buffer else plugins.job.key.task
+    task = facts.spec.sink[0]["task"] if facts.writes_to_buffer else facts.job.key.task
     return hashlib.blake2b(task.encode(), digest_size=8).hexdigest()
 
 
@@ -267,9 +276,11 @@ def _record_binding(plugins: JobPlugins, table: str, binding: KeyBinding) -> Non
 
 
 def _explain_changed_key(plugins: JobPlugins, table: str, secret: str) -> Permanent:
-    command = plugins.format_run_command("").rstrip()
-    if _keeps_rows(plugins):
-        command = plugins.format_run_command("--full-refresh", table if plugins.binder.has_several_streams else "")
+    command = plugins.facts.format_run_command("").rstrip()
+    if _keeps_rows(plugins.facts):
+        command = plugins.facts.format_run_command(
+            "--full-refresh", table if plugins.binder.has_several_streams else ""
+        )
     return Permanent(
         f"the mask_key {secret} has changed since the earlier rows were masked, so equal values would get "
         f"different hashes; restore its earlier value, or run `{command}` to hash all rows again",

@@ -23,6 +23,8 @@ from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
 from node.execution.host.change_rules import holds_mirror
+from node.execution.host.facts import JobFacts
+from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import open_copy
 from node.spec import streams
@@ -41,32 +43,34 @@ async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
             yield sink
 
 
-def _deletes_rows(plugins: JobPlugins) -> bool:
+def _deletes_rows(facts: JobFacts) -> bool:
     """Check whether the task has a mirror that deletes deleted rows. A load of any other keeps all rows."""
-    is_mirror = holds_mirror(plugins.spec, plugins.registry)
-    return is_mirror and choose_on_delete(plugins.spec.sink[0].get("on_delete"), changes=True) == "delete"
+    is_mirror = holds_mirror(facts.spec, facts.registry)
+    return is_mirror and choose_on_delete(facts.spec.sink[0].get("on_delete"), changes=True) == "delete"
 
 
-def name_table_stream(plugins: JobPlugins, table: str) -> str:
+def name_table_stream(facts: JobFacts, table: str) -> str:
     """Return the stream under which the sinks get the changes of a table."""
-    return streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source)) or table
+    return streams.get_stream_label(facts.spec.source, facts.registry.get_source(facts.source)) or table
 
 
-def _locate_copy(plugins: JobPlugins, table: str, limit: int | None = None) -> CopyContext:
-    stream = name_table_stream(plugins, table)
-    return CopyContext(task=plugins.job.key.task, stream=stream, mode="upsert", changes=True, count_limit=limit)
+def _locate_copy(facts: JobFacts, table: str, limit: int | None = None) -> CopyContext:
+    stream = name_table_stream(facts, table)
+    return CopyContext(task=facts.job.key.task, stream=stream, mode="upsert", changes=True, count_limit=limit)
 
 
-async def _count_rows(plugins: JobPlugins, sink: Comparable | None, table: str, limit: int | None = None) -> int | None:
+async def _count_rows(
+    facts: JobFacts, notices: JobNotices, sink: Comparable | None, table: str, limit: int | None = None
+) -> int | None:
     """Count the rows of a copy, or at least `limit` of them. None: the sink cannot be read."""
     if sink is None:
         return None
-    copy = _locate_copy(plugins, table, limit)
+    copy = _locate_copy(facts, table, limit)
     try:
         rows = await sink.count_copy(copy)
         return await _count_by_reading(sink, copy) if rows is None else rows
     except Permanent as error:
-        plugins.warn(f"the copy of {table} cannot be counted, so changes by others go unnoticed: {error}")
+        notices.warn(f"the copy of {table} cannot be counted, so changes by others go unnoticed: {error}")
         return None
 
 
@@ -84,13 +88,13 @@ async def _count_by_reading(sink: Comparable, copy: CopyContext) -> int:
 async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) -> dict[str, int]:
     """Return the rows of each table's copy that has more than `expected`, and whose next load would delete them."""
     grown = {}
-    if expected and _deletes_rows(plugins):
+    if expected and _deletes_rows(plugins.facts):
         async with _open_mirror(plugins) as sink:
             for table, rows in expected.items():
-                stored = await _count_rows(plugins, sink, table) or 0
+                stored = await _count_rows(plugins.facts, plugins.notices, sink, table) or 0
                 if sink is not None and stored > rows:
-                    is_shared = (await sink.describe_copy(_locate_copy(plugins, table))).is_shared
-                    if plugins.job.site or not is_shared:
+                    is_shared = (await sink.describe_copy(_locate_copy(plugins.facts, table))).is_shared
+                    if plugins.facts.job.site or not is_shared:
                         grown[table] = stored
     return grown
 
@@ -100,14 +104,15 @@ class MirrorCounts:
 
     def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int], now: Callable[[], float]) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._count_letters = count_letters
         self._now = now
-        self.deletes_rows = _deletes_rows(plugins)
+        self.deletes_rows = _deletes_rows(plugins.facts)
         self._kinds: dict[str, Counter[str]] = {}
         """Stream -> the kinds of the changes that its visible copy has got since the last checkpoint."""
         self._uncountable: set[str] = set()
         self._is_locked = False
-        self.accepts_gap = bool(plugins.job.past and plugins.job.past.accept_sink)
+        self.accepts_gap = bool(plugins.facts.job.past and plugins.facts.job.past.accept_sink)
         """The user has accepted the sink as it is, so the next check takes no rows for lost."""
         self._problems: dict[str, tuple[float, str]] = {}
         """A stopped table -> when it was counted, and why it is stopped."""
@@ -123,14 +128,14 @@ class MirrorCounts:
 
     def record_flush(self) -> None:
         """Note that the sink has an open transaction. In a database file, that may lock out readers."""
-        self._is_locked = "path" in self._plugins.spec.sink[0]
+        self._is_locked = "path" in self._facts.spec.sink[0]
 
     def update_counts(self, tables: Mapping[str, TableState]) -> None:
         written = self._kinds
         self._kinds = {}
         self._is_locked = False
         for table, state in tables.items() if written else ():
-            if not (kinds := written.get(name_table_stream(self._plugins, table))):
+            if not (kinds := written.get(name_table_stream(self._facts, table))):
                 continue
             state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
             state.writes += kinds.total()
@@ -150,7 +155,7 @@ class MirrorCounts:
             return
         async with _open_mirror(self._plugins) as sink:
             for table in new:
-                if (rows := await _count_rows(self._plugins, sink, table)) is None:
+                if (rows := await _count_rows(self._facts, self._plugins.notices, sink, table)) is None:
                     self._uncountable.add(table)
                 else:
                     is_exact = is_loaded and self._keeps_rows(table) and not self._count_letters()
@@ -159,12 +164,12 @@ class MirrorCounts:
                     tables[table].writes = 0
 
     def _keeps_rows(self, table: str) -> bool:
-        spec = self._plugins.spec
+        spec = self._facts.spec
         options = [
             *spec.transform,
-            *streams.merge_stream_rules(spec, name_table_stream(self._plugins, table)).transform,
+            *streams.merge_stream_rules(spec, name_table_stream(self._facts, table)).transform,
         ]
-        steps = [streams.bind_transform(self._plugins.registry, step) for step in options]
+        steps = [streams.bind_transform(self._facts.registry, step) for step in options]
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
@@ -173,17 +178,17 @@ class MirrorCounts:
             self.accepts_gap = False
             for state in tables.values():
                 state.min_rows = 0
-        if not names or self._is_locked or self._plugins.spec.expect.consumed:
+        if not names or self._is_locked or self._facts.spec.expect.consumed:
             return []
         async with _open_mirror(self._plugins) as sink:
             return [name for name in names if sink is not None and await self._was_emptied(sink, name, tables[name])]
 
     async def _was_emptied(self, sink: Comparable, table: str, state: TableState) -> bool:
         limit = SAMPLE_ROWS + state.writes
-        if (stored := await _count_rows(self._plugins, sink, table, limit)) is None:
+        if (stored := await _count_rows(self._facts, self._plugins.notices, sink, table, limit)) is None:
             return False
         has_lost_rows = stored <= state.writes and 2 * stored < state.min_rows
-        if has_lost_rows and not await sink.was_erased(_locate_copy(self._plugins, table)):
+        if has_lost_rows and not await sink.was_erased(_locate_copy(self._facts, table)):
             return True
         state.min_rows = stored if stored < limit else max(stored, state.min_rows)
         state.writes = 0
@@ -207,7 +212,7 @@ class MirrorCounts:
         expected = max(0, count.rows)
         if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
-        if count.is_estimate or self._plugins.job.site:  # a site has gone on already
+        if count.is_estimate or self._facts.job.site:  # a site has gone on already
             self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
             return ""
         stream = table if self._plugins.binder.has_several_streams else ""
@@ -215,11 +220,11 @@ class MirrorCounts:
         problem = (
             f"{need}, but that would delete the rows that somebody else has added to its copy, "
             f"{stored - expected:,} in all; move them to another table, or give them up with "
-            f"`{self._plugins.format_run_command('--full-refresh', stream)}`"
+            f"`{self._facts.format_run_command('--full-refresh', stream)}`"
         )
         self._problems[table] = self._now(), problem
         return problem
 
     def _warn_of_deletion(self, table: str, deletion: str) -> None:
         remedy = "keep your own rows in another table"
-        self._plugins.warn(f"table {table}: {deletion} that may not have been from this task; {remedy}")
+        self._plugins.notices.warn(f"table {table}: {deletion} that may not have been from this task; {remedy}")

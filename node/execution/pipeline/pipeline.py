@@ -44,7 +44,8 @@ from collect_node.plugin.errors import SHARED_CODES
 from node.core.protocol.jobs import DeadLetter, JobReport
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl, StopReason
-from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
+from node.execution.host.plugin_host import Cadence, PluginHost
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream, slice_records
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.change_transforms import create_transforms
@@ -87,15 +88,16 @@ class Pipeline:
         sinks: ShardSinks | None = None,
     ) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._host = host
         self._control = control
         self._now = host.monotonic
         self._committed_at = now = self._now()
-        self._cadence = _SINGLE_COMMIT if plugins.job.letters else host.cadence
+        self._cadence = _SINGLE_COMMIT if plugins.facts.job.letters else host.cadence
         self.progress = ShardProgress(plugins, self._cadence, emit, now)
         self.done = False
-        self._rate_limited = plugins.needs_rate_limit
-        self._source_step = f"source {plugins.source}"
+        self._rate_limited = plugins.facts.needs_rate_limit
+        self._source_step = f"source {plugins.facts.source}"
         self._step = ""
         self._sinks = sinks or ShardSinks(plugins)
         self._source: Source | None = None
@@ -128,7 +130,7 @@ class Pipeline:
 
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
-        if self._plugins.job.letters:
+        if self._facts.job.letters:
             self._published_run = (await read_hashed_history(self._plugins, 0)).run
         stuck: list[Position] | None = None
         while True:
@@ -160,7 +162,7 @@ class Pipeline:
     def _isolate_fault(self, error: Permanent) -> bool:
         """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
         stops = self._stops
-        source = self._plugins.spec.source
+        source = self._facts.spec.source
         if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
             return False  # a new temporary slot begins after the changes that were rolled back
         if not isinstance(error, TableError):
@@ -170,14 +172,14 @@ class Pipeline:
             return True
         if not stops.may_stop(error.table):
             return False
-        text = replace_surrogates(mask_secrets(str(error), self._plugins.secret_values))
+        text = replace_surrogates(mask_secrets(str(error), self._plugins.credentials.secret_values))
         stops.add_fault(TableError(error.table, text, code=error.code))
         return True
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
         """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
-        retries = mirrors and not self._plugins.spec.source.get("temporary_slot")
-        return TableStops(retries=retries, refresh_command=self._plugins.format_run_command("--full-refresh"))
+        retries = mirrors and not self._facts.spec.source.get("temporary_slot")
+        return TableStops(retries=retries, refresh_command=self._facts.format_run_command("--full-refresh"))
 
     async def close(self) -> None:
         """Close all plugins. Uncommitted rows are discarded."""
@@ -188,7 +190,7 @@ class Pipeline:
             await self._close_source()
         finally:
             for error in await self._sinks.close():
-                task = self._plugins.job.key.task
+                task = self._facts.job.key.task
                 self._host.log("a sink failed to close", error=type(error).__name__, task=task)
 
     def on_tick(self, now: float) -> None:
@@ -210,14 +212,14 @@ class Pipeline:
         stored = self._sinks.opened_at
         went_back = stored.committed_records is not None and self._has_lost_commits(stored.committed_records)
         self.progress.on_sinks_opened(stored.committed_records, stored.max_cursor)
-        if went_back and not self._plugins.replayable:
-            raise explain_lost_commits(self._plugins)
-        if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
+        if went_back and not self._facts.replayable:
+            raise explain_lost_commits(self._facts)
+        if self._facts.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
         if self._transforms.needed:
             await self._prepare_masks_and_filters()
-        if self._plugins.captures_changes:  # other runs have a plan, which does that
+        if self._facts.captures_changes:  # other runs have a plan, which does that
             self._step = self._source_step
             await bind_shared_names(self._plugins)
         while True:
@@ -231,7 +233,7 @@ class Pipeline:
             self._first_pass = False
 
     async def _prepare_masks_and_filters(self) -> None:
-        if self._plugins.job.key.kind == "solo":  # other runs have a plan
+        if self._facts.job.key.kind == "solo":  # other runs have a plan
             bind_solo_keys(self._plugins, is_resumed=self._sinks.has_position)
         self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._sinks.has_position)
         for filtered in self._filtered_rows:
@@ -239,7 +241,7 @@ class Pipeline:
 
     def _has_lost_commits(self, sink_records: int) -> bool:
         """Tell whether the last sink, which holds this many records, is behind what the shard has reported."""
-        committed = max(self._plugins.job.records, self.progress.records)
+        committed = max(self._facts.job.records, self.progress.records)
         return sink_records < committed and not is_same_position(self._sinks.lowest_position, self.progress.position)
 
     def _find_start_position(self) -> Position:
@@ -251,8 +253,8 @@ class Pipeline:
         source may have changed since, and a cursor above the rows in the sink would skip rows.
         """
         lowest = self._sinks.lowest_position
-        unreported = self._first_pass and lowest is not None and not self._plugins.job.letters
-        return self.progress.position if unreported and self._plugins.deterministic else lowest
+        unreported = self._first_pass and lowest is not None and not self._facts.job.letters
+        return self.progress.position if unreported and self._facts.deterministic else lowest
 
     async def _read_source(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
@@ -266,11 +268,11 @@ class Pipeline:
         self._step = self._source_step
         self._source = source = await self._plugins.create_source()
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
-        if not self._plugins.spec.transform:
+        if not self._facts.spec.transform:
             context = replace(context, accepts_encoding=self._sinks.accepted_encoding)
         if self._sinks.has_position:
             context = replace(context, interrupted=True)
-        if context.changes.mirrors and not (self._plugins.job.letters or self._plugins.writes_to_buffer):
+        if context.changes.mirrors and not (self._facts.job.letters or self._facts.writes_to_buffer):
             self._mirror_counts = MirrorCounts(self._plugins, lambda: self.progress.letters.count, self._now)
             editor = MirrorAlterations(self._plugins, self._sinks, self._control)
             context = replace(context, changes=replace(context.changes, counter=self._mirror_counts, editor=editor))
@@ -297,9 +299,9 @@ class Pipeline:
 
     def _check_cursor(self, source: Source) -> None:
         if source.highest_cursor is not None:
-            check_rewind(self._plugins, source.highest_cursor, self._plugins.warn)
+            check_rewind(self._facts, source.highest_cursor, self._plugins.notices.warn)
         if isinstance(source, ReadsParents) and source.shares_cursor:
-            warn_of_shared_cursor(self._plugins)
+            warn_of_shared_cursor(self._facts, self._plugins.notices)
 
     async def _finish_run(self) -> None:
         """Let the sinks publish the run with their last commit, if they can."""
@@ -344,7 +346,7 @@ class Pipeline:
 
     def _count_allowed_records(self) -> int:
         """Count the records that a sample may still write. Its source counts as read when there are none."""
-        limit = self._plugins.spec.limit
+        limit = self._facts.spec.limit
         return sys.maxsize if limit is None else limit - self.progress.written_records
 
     def _check_quota(self) -> None:
@@ -353,7 +355,7 @@ class Pipeline:
         Quotas only keep shards from starting. Without this, one endless or highly compressed file could fill the disk.
         """
         if self._new_bytes > self._cadence.commit_bytes:
-            quota = self._plugins.byte_quota
+            quota = self._facts.byte_quota
             if quota is not None and self._new_bytes > quota:
                 raise Retryable(
                     f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
@@ -367,8 +369,8 @@ class Pipeline:
         """Send one batch through the transforms and sinks, then commit or report if that is due."""
         await self._await_background_commit()
         self._check_batch_continuity(batch)
-        is_first = self._read_to is None or not (self.progress.has_read_records or self._plugins.job.resume)
-        batch = reject_error_document(self._plugins, batch, is_first=is_first)
+        is_first = self._read_to is None or not (self.progress.has_read_records or self._facts.job.resume)
+        batch = reject_error_document(self._facts, batch, is_first=is_first)
         self._sinks.activate_at_position(batch.start, self.progress.letters)
         if self._first_pass:
             self.progress.count_read_records(batch, self._step)
@@ -384,7 +386,7 @@ class Pipeline:
             await self._plugins.raise_held_alerts()
         if self._sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(transformed.records):
             transformed = replace(transformed, records=slice_records(transformed.records, allowed))
-        if self._plugins.writes_to_buffer:
+        if self._facts.writes_to_buffer:
             transformed = free_site_field(transformed, self._plugins)
         if self._mirror_counts is not None:
             self._mirror_counts.record_batch(transformed)
@@ -426,7 +428,7 @@ class Pipeline:
         self.progress.record_stage_time(stage, self._now())
 
     def _quote_position(self, position: Position) -> str:
-        return repr(conceal_position(self._plugins.spec, position))
+        return repr(conceal_position(self._facts.spec, position))
 
     def _check_batch_continuity(self, batch: Batch) -> None:
         if self._at_first_batch and batch.records and batch.start is None and self._read_to is not None:
@@ -460,7 +462,7 @@ class Pipeline:
         for filtered in self._filtered_rows:
             unique_keys = self._source.unique_keys if self._source else ()
             transformed, removal = await filtered.find_removals(batch, transformed, rejected, unique_keys)
-            if removal is not None and self._plugins.writes_to_buffer:
+            if removal is not None and self._facts.writes_to_buffer:
                 removal = free_site_field(removal, self._plugins)
             await self._sinks.remove_rows(filtered.indexes, removal)
         self._record_stage_time("transforms")
@@ -522,7 +524,7 @@ class Pipeline:
             self._stops.add_delivery_faults(self._sinks.list_stopped_tables())
         self._committed_at = now = self._now()
         self.progress.mark_committed(position, moved=self._sinks.all_aligned, stored=stored)
-        if not last and (stored_count or not self._plugins.captures_changes or self.progress.is_report_due(now)):
+        if not last and (stored_count or not self._facts.captures_changes or self.progress.is_report_due(now)):
             self.progress.send_report(now)
 
     async def _store_letters(self, letters: Sequence[DeadLetter]) -> bool:

@@ -15,7 +15,8 @@ from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
-from node.execution.host.plugins import Cadence, JobPlugins
+from node.execution.host.plugin_host import Cadence
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from node.execution.pipeline.cursor_gaps import warn_of_added_columns
 from state.facts import (
@@ -37,14 +38,14 @@ class ShardProgress:
     """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
 
     def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None], now: float) -> None:
-        self._job = job = plugins.job
+        self._job = job = plugins.facts.job
         self._cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
         self._reported_at = self._lap_at = now
         self._spent = dict.fromkeys(STAGES, 0.0)
         self._live = JobCounts()
-        self._recurring = bool(plugins.spec.name or plugins.spec.schedule)
+        self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.schedule)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""
@@ -55,8 +56,8 @@ class ShardProgress:
         self.letters = DeadLetters(
             job.key.shard,
             allowed=job.dead_budget,
-            keep=plugins.spec.errors.dead_letters,
-            secrets=plugins.secret_values,
+            keep=plugins.facts.spec.errors.dead_letters,
+            secrets=plugins.credentials.secret_values,
             list_hidden=plugins.list_hidden_fields,
         )
         self.counts = JobCounts()
@@ -127,9 +128,9 @@ class ShardProgress:
 
     def _sample_records(self, batch: Batch) -> Sequence[Record]:
         """Decoding `EncodedRows` counts the values that it changes. But the sinks get them as they were."""
-        changed = self._plugins.notices.changed
+        changed = self._plugins.notices.pending.changed
         sample = list_first_records(batch.records, SAMPLE_SIZE)
-        self._plugins.notices.changed = changed
+        self._plugins.notices.pending.changed = changed
         return sample
 
     def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
@@ -159,7 +160,7 @@ class ShardProgress:
         self._live.skipped += skipped
 
     def list_uncommitted_letters(self) -> list[DeadLetter]:
-        stable_positions = self._job.letters or (self._plugins.deterministic and self._plugins.replayable)
+        stable_positions = self._job.letters or (self._plugins.facts.deterministic and self._plugins.facts.replayable)
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
     def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
@@ -168,9 +169,9 @@ class ShardProgress:
         `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
         """
         self._live.dead = self.letters.count
-        if self._plugins.notices.schema_changes:
+        if self._plugins.notices.pending.schema_changes:
             warn_of_added_columns(self._plugins)
-        if notices := self._plugins.take_notices():
+        if notices := self._plugins.notices.take_notices():
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
             self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
@@ -186,7 +187,7 @@ class ShardProgress:
     def roll_back(self) -> None:
         """Discard the counts of uncommitted batches."""
         self.letters.drop_uncommitted_letters()
-        self._plugins.notices.changed = {}
+        self._plugins.notices.pending.changed = {}
         self._live = msgspec.structs.replace(self.counts)
         self._reached = None
         self._pending_cursor = self._max_cursor
@@ -225,19 +226,19 @@ class ShardProgress:
             written=self.counts.written,
             warnings=self._list_warnings(),
             names=self._plugins.binder.found or None,
-            writes=self._plugins.sum_writes(),
+            writes=self._plugins.notices.sum_writes(),
         )
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
         if self.counts.dead:
             self._warn_of_deleted_rows()
-        return merge_schema_changes(self._live.warnings, self._plugins.notices.warnings)
+        return merge_schema_changes(self._live.warnings, self._plugins.notices.pending.warnings)
 
     def _warn_of_deleted_rows(self) -> None:
-        sinks = range(len(self._plugins.spec.sink))
-        if any(map(self._plugins.sweeps_absent_rows, sinks)):
-            self._plugins.warn(DELETES_HELD_BACK)
+        sinks = range(len(self._plugins.facts.spec.sink))
+        if any(map(self._plugins.facts.sweeps_absent_rows, sinks)):
+            self._plugins.notices.warn(DELETES_HELD_BACK)
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""

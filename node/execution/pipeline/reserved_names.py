@@ -21,7 +21,7 @@ def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: Job
         return batch
     if plugins is not None:
         for name, new in names.items():
-            plugins.count_changed_values(name, RESERVED_NAME.format(new), len(batch.records))
+            plugins.notices.count_changed_values(name, RESERVED_NAME.format(new), len(batch.records))
     declared = tuple(replace(field, name=names.get(field.name, field.name)) for field in batch.schema.fields)
     batch = replace(batch, schema=Schema(declared, batch.schema.key))
     if isinstance(batch.records, Columns):
@@ -36,17 +36,17 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
 
     Raises Permanent if the key of the sink would not name the renamed field.
     """
-    passed = plugins.job.passed
+    passed = plugins.facts.job.passed
     if passed and passed[batch.end - 1] >= AFTER_ALL_TRANSFORMS - 1:  # a sink has refused it, so it was renamed before
         return batch
     fields = list_batch_fields(batch)
     names = {name: rename_reserved_field(name, fields) for name in fields if is_site_field(name)}
     if not names:
         return batch
-    keys = [batch.schema.key, *(table.get("key") or () for table in plugins.spec.sink)]
+    keys = [batch.schema.key, *(table.get("key") or () for table in plugins.facts.spec.sink)]
     is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
-    is_bound = plugins.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
-    if is_misnamed or (plugins.names_site_in_key(batch.stream) and not is_bound):
+    is_bound = plugins.facts.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
+    if is_misnamed or (plugins.facts.names_site_in_key(batch.stream) and not is_bound):
         name = [*names][-1]
         raise Permanent(
             f"the source has a field {name}, which the key cannot tell from the name of the site; add the transform "

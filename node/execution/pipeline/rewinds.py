@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
-from node.execution.host.plugins import JobPlugins
+from node.execution.host.facts import JobFacts
 
 STATE_KEY = "\nrewind"
 """In the source state, beside the keys of the source."""
@@ -40,28 +40,28 @@ class Rewind(msgspec.Struct, frozen=True):
     dismissed: str = ""
 
 
-def check_rewind(plugins: JobPlugins, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
+def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn if the source went back, and return what to add to its source state.
 
     `plugins`: those of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
     """
-    last = msgspec.convert(plugins.job.notes.get(STATE_KEY), Rewind | None)
-    rewind = _find_rewind(plugins.job.cursor, highest, last, plugins.stream_name)
+    last = msgspec.convert(facts.job.notes.get(STATE_KEY), Rewind | None)
+    rewind = _find_rewind(facts.job.cursor, highest, last, facts.stream_name)
     if rewind is not None:
-        name = _name_warning(rewind, plugins.stream_name)
-        if {KIND, name} & {rewind.dismissed, *_list_dismissed(plugins)}:
+        name = _name_warning(rewind, facts.stream_name)
+        if {KIND, name} & {rewind.dismissed, *_list_dismissed(facts)}:
             rewind = replace(rewind, dismissed=name)
         else:
-            warn(_format_warning(plugins, rewind, name))
+            warn(_format_warning(facts, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
 
-def check_gaps(plugins: JobPlugins, new_gaps: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
+def check_gaps(facts: JobFacts, new_gaps: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state."""
-    last = plugins.job.notes.get(GAPS_KEY) or []
+    last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in [*dict.fromkeys([*last, *new_gaps])][-MAX_GAPS:]:
-        if KIND not in _list_dismissed(plugins) and (warning := format_gap(plugins, gap)):
+        if KIND not in _list_dismissed(facts) and (warning := format_gap(facts, gap)):
             gaps.append(gap)
             warn(warning)
         elif gap not in last:  # nobody has seen it yet
@@ -69,14 +69,14 @@ def check_gaps(plugins: JobPlugins, new_gaps: Sequence[str], warn: Callable[[str
     return {} if gaps == last else {GAPS_KEY: gaps}
 
 
-def format_gap(plugins: JobPlugins, gap: str) -> str:
+def format_gap(facts: JobFacts, gap: str) -> str:
     """Return the warning about a gap, with its id; "" if the user has dismissed that id."""
     name = _name_identity(gap)
-    return "" if name in _list_dismissed(plugins) else f'{gap}; to dismiss this, set expect.dismiss = "{name}"'
+    return "" if name in _list_dismissed(facts) else f'{gap}; to dismiss this, set expect.dismiss = "{name}"'
 
 
-def _list_dismissed(plugins: JobPlugins) -> list[str]:
-    dismiss = plugins.spec.expect.dismiss
+def _list_dismissed(facts: JobFacts) -> list[str]:
+    dismiss = facts.spec.expect.dismiss
     return [dismiss] if isinstance(dismiss, str) else dismiss
 
 
@@ -103,12 +103,12 @@ def _name_identity(identity: Any) -> str:
     return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(identity), digest_size=3).hexdigest()}"
 
 
-def _format_warning(plugins: JobPlugins, rewind: Rewind, name: str) -> str:
-    place = f" in {plugins.stream_name}" if plugins.stream_name else ""
+def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:
+    place = f" in {facts.stream_name}" if facts.stream_name else ""
     finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
     if rewind.has_missed:
         finding = "it has got new rows below the cursor, which the copy may lack"
-    command = plugins.format_run_command("--full-refresh", plugins.stream_name)
+    command = facts.format_run_command("--full-refresh", facts.stream_name)
     return (
         f'the source went back{place}: {finding}; to dismiss this, set expect.dismiss = "{name}"; '
         f"to copy all rows again, run `{command}`"

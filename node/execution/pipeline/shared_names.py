@@ -25,7 +25,7 @@ _TABLES = "\0tables"
 
 async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = None) -> None:
     """Raise Permanent for a name that matches in no table. `tables`: those that the source selects, if known."""
-    if plugins.job.letters:
+    if plugins.facts.job.letters:
         return
     search = _NameSearch(plugins)
     async with contextlib.AsyncExitStack() as search.stack:
@@ -44,6 +44,7 @@ class _NameSearch:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._binder = plugins.binder
         self._source: Source | None = None
         self._tables: list[str] | None = None
@@ -64,7 +65,7 @@ class _NameSearch:
         return self._tables
 
     def _build_change_context(self) -> ChangeContext:
-        source = self._plugins.registry.get_source(self._plugins.source)
+        source = self._facts.registry.get_source(self._facts.source)
         return replace(self._plugins.build_collect_context(source, None).changes, refuses_tables=False)
 
     def has_bound_all(self) -> bool:
@@ -78,7 +79,7 @@ class _NameSearch:
     async def bind_excluded_tables(self) -> None:
         """A misspelt name in `exclude` would copy its table. A table that has matched once may disappear."""
         binder = self._binder
-        source = self._plugins.registry.get_source(self._plugins.source)
+        source = self._facts.registry.get_source(self._facts.source)
         _, excluded = streams.list_stream_filters(binder.spec.source, source)
         unbound = [name for name in excluded if not (streams.is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
         if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
@@ -93,7 +94,7 @@ class _NameSearch:
     async def bind_followed_patterns(self) -> None:
         """A misspelt pattern would leave its tables out of a change stream. Other sources check it when they plan."""
         binder = self._binder
-        source = self._plugins.registry.get_source(self._plugins.source)
+        source = self._facts.registry.get_source(self._facts.source)
         if not source.captures_changes:
             return
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
@@ -108,7 +109,7 @@ class _NameSearch:
 
     def _list_hiding_patterns(self) -> list[str]:
         def hides_fields(table: PluginTable) -> bool:
-            plugin, options = streams.bind_transform(self._plugins.registry, table)
+            plugin, options = streams.bind_transform(self._facts.registry, table)
             return plugin.describe_names(options).hides
 
         rules = self._binder.spec.streams.items()
@@ -171,7 +172,7 @@ class _NameSearch:
             return {}
         spec = self._binder.spec
         steps = [*spec.transform, *streams.merge_stream_rules(spec, table).transform]
-        job = replace(self._plugins.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
+        job = replace(self._facts.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
         transforms = ShardTransforms(self._plugins.derive_plugins(job))
         await transforms.open()
         *received, result = await transforms.list_step_fields(sample)
@@ -194,7 +195,7 @@ class _NameSearch:
         return await self._read_first_records(source, table) or Batch(table, [], None, None, schema=schema)
 
     async def _read_first_records(self, source: Source, table: str) -> Batch | None:
-        key = self._plugins.job.key
+        key = self._facts.job.key
         request = CollectRequest(task=key.task, run=key.run, stream=table, hints={"shards": 1})
         for shard in await source.plan(request):
             if batch := await _read_first_batch(source, replace(request, schema=source.schema), shard):
@@ -221,8 +222,8 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
     binder = plugins.binder
     if not (binder.is_needed and schema.fields):
         return
-    label = streams.get_stream_label(plugins.spec.source, plugins.registry.get_source(plugins.source))
-    stream = plugins.stream_name or label
+    label = streams.get_stream_label(plugins.facts.spec.source, plugins.facts.registry.get_source(plugins.facts.source))
+    stream = plugins.facts.stream_name or label
     missing = {use: set[str]() for use in binder.list_sampled_uses(stream, schema)}
     if not missing:
         return

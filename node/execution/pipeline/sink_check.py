@@ -28,6 +28,8 @@ from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.change_rules import holds_mirror
+from node.execution.host.facts import JobFacts
+from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import (
     KeyBinding,
@@ -55,7 +57,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
-    `keeps_rows`: see `JobPlugins.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     """
@@ -231,48 +233,52 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
 
     `task`: the id of a member of a bundle.
     """
-    job = plugins.job
-    past = plugins.job.past
-    task = task or plugins.job.key.task
+    facts = plugins.facts
+    job = facts.job
+    past = facts.job.past
+    task = task or facts.job.key.task
     if past is None:
         return
-    facts = await _read_sink_facts(plugins, index, sink, task, past)
-    if conflict := find_sink_conflict(job, plugins.spec, past, facts):
-        raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
-    if has_mask_keys(plugins):
-        await _bind_mask_keys(plugins, index, sink, facts, past)
+    state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
+    if conflict := find_sink_conflict(job, facts.spec, past, state):
+        raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
+    if has_mask_keys(facts):
+        await _bind_mask_keys(plugins, index, sink, state, past)
     identity = build_identity(plugins, index, past)
-    if facts.identity and plugins.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
-        known = facts.identity
+    if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
+        known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
-    if identity == facts.identity:
+    if identity == state.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
-    history = facts.history
-    repeats = job.mode != "full" and not facts.deduplicates and history.run != job.sink_run
+    history = state.history
+    repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
     if repeats and _has_later_run(job, past, history):
-        await plugins.raise_alert(
-            f"sink {plugins.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
+        await plugins.notices.raise_alert(
+            f"sink {facts.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
 
 
-async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, facts: SinkFacts, past: TaskPast) -> None:
+async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, state: SinkFacts, past: TaskPast) -> None:
     """Complete the bindings that the identity must have before the first row is written."""
-    if identity := facts.identity:
-        recover_bindings(plugins, identity.mask_keys, facts.history, is_own=identity.created_ms in past.created_ms)
-        if plugins.captures_changes and plugins.get_sink_traits(index).has(WritesFiles):
+    facts = plugins.facts
+    if identity := state.identity:
+        recover_bindings(plugins, identity.mask_keys, state.history, is_own=identity.created_ms in past.created_ms)
+        if facts.captures_changes and facts.get_sink_traits(index).has(WritesFiles):
             warn_of_earlier_keys(plugins, identity.mask_keys)
     bind_table_keys(plugins)
-    if plugins.job.key.kind == "solo" and index == 0 and not plugins.follows_log:  # no sink is ahead of the first
-        positions = await sink.verify_shards(plugins.build_sink_context(index), ("0",), discard=False)
+    if facts.job.key.kind == "solo" and index == 0 and not facts.follows_log:  # no sink is ahead of the first
+        positions = await sink.verify_shards(facts.build_sink_context(index), ("0",), discard=False)
         if positions.get("0") is None:
             bind_run_keys(plugins)
 
 
-async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, task: str, past: TaskPast) -> SinkFacts:
-    job = plugins.job
-    spec = plugins.spec
+async def _read_sink_facts(
+    facts: JobFacts, notices: JobNotices, index: int, sink: Verifiable, task: str, past: TaskPast
+) -> SinkFacts:
+    job = facts.job
+    spec = facts.spec
     history = await sink.read_history(task)
     identity = decode_identity(history.identity)
     if identity and _is_unused_claim(job, past, history, identity) and not (await sink.read_content(task)).has_records:
@@ -281,19 +287,21 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, ta
     has_leftovers = False
     own = identity is None or identity.belongs_to_task(past) or past.accept_sink
     if job.mode != "full" and own and history.run and history.generation == job.generation:
-        missing = await _find_missing_records(plugins, sink, task, accept=past.accept_sink or spec.expect.consumed)
+        missing = await _find_missing_records(
+            facts, notices, sink, task, accept=past.accept_sink or spec.expect.consumed
+        )
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
-        positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
+        positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())
-    merges_keys = spec.sink[index].get("mode") == "upsert" and not plugins.get_sink_traits(index).is_log
+    merges_keys = spec.sink[index].get("mode") == "upsert" and not facts.get_sink_traits(index).is_log
     return SinkFacts(
         history=history,
         identity=identity,
         missing=missing,
         has_leftovers=has_leftovers,
-        deduplicates=merges_keys or not plugins.replayable,
-        replayable=plugins.replayable,
+        deduplicates=merges_keys or not facts.replayable,
+        replayable=facts.replayable,
     )
 
 
@@ -307,11 +315,13 @@ def _is_unused_claim(job: Job, past: TaskPast, history: SinkHistory, identity: T
     return is_earlier and not history.run and not identity.belongs_to_task(past)
 
 
-async def _find_missing_records(plugins: JobPlugins, sink: Verifiable, task: str, *, accept: bool) -> str:
+async def _find_missing_records(
+    facts: JobFacts, notices: JobNotices, sink: Verifiable, task: str, *, accept: bool
+) -> str:
     """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
-    spec = plugins.spec
-    source = plugins.registry.get_source(plugins.source)
-    if not (plugins.follows_log and holds_mirror(spec, plugins.registry) and has_several_streams(spec, source)):
+    spec = facts.spec
+    source = facts.registry.get_source(facts.source)
+    if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, source)):
         return await sink.verify_published(task, accept=accept)
     try:
         missing = await sink.verify_published(task, accept=accept)
@@ -320,28 +330,29 @@ async def _find_missing_records(plugins: JobPlugins, sink: Verifiable, task: str
             raise
         return ""
     if missing:
-        text = describe_missing_rows(plugins, missing, "--full-refresh")
-        plugins.warn(text)
-        if plugins.job.key.kind != "publish":
-            await plugins.raise_alert(text, critical=True)
+        text = describe_missing_rows(facts, missing, "--full-refresh")
+        notices.warn(text)
+        if facts.job.key.kind != "publish":
+            await notices.raise_alert(text, critical=True)
     return ""
 
 
-def describe_missing_rows(plugins: JobPlugins, missing: str, options: str) -> str:
+def describe_missing_rows(facts: JobFacts, missing: str, options: str) -> str:
     """Word the warning for a mirror of several tables. `options`: those of the command that loads a table again."""
-    command = plugins.format_run_command(options, "TABLE")
+    command = facts.format_run_command(options, "TABLE")
     return f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
 
 
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
     """Read the history of a sink if its published run decides which mask keys it has. Otherwise it is empty."""
-    if not has_mask_keys(plugins) or plugins.follows_log or plugins.writes_to_buffer or plugins.job.site:
+    facts = plugins.facts
+    if not has_mask_keys(facts) or facts.follows_log or facts.writes_to_buffer or facts.job.site:
         return SinkHistory()
-    if not plugins.get_sink_traits(index).has(Verifiable):
+    if not facts.get_sink_traits(index).has(Verifiable):
         return SinkHistory()
     sink = await plugins.create_sink(index)
     try:
-        return await require_capability(sink, Verifiable).read_history(plugins.job.key.task)
+        return await require_capability(sink, Verifiable).read_history(facts.job.key.task)
     finally:
         await sink.shutdown()
 
@@ -360,16 +371,17 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
 
     A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
     """
-    job = plugins.job
-    if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or plugins.keeps_deleted_rows(index):
+    facts = plugins.facts
+    job = facts.job
+    if job.past is None or not isinstance(sink, Verifiable) or facts.spec.steps or facts.keeps_deleted_rows(index):
         return
-    if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(plugins, sink, "")):
+    if facts.spec.mode == "full" and (fingerprint := await read_fingerprint(facts, plugins.notices, sink, "")):
         await sink.write_identity(job.key.task, encode_published_identity(plugins, index, fingerprint))
 
 
 def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str) -> str:
     """Return the identity that a sink has after the job's run is published. `fingerprint`: "" if there is none."""
-    job = plugins.job
+    job = plugins.facts.job
     assert job.past is not None
     published = (job.generation, job.sink_run) if fingerprint else None
     identity = build_identity(plugins, index, job.past)
@@ -378,10 +390,10 @@ def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str)
 
 def accepts_history(plugins: JobPlugins, history: SinkHistory) -> bool:
     """Decide what `verify_sink` would, for a full run of which the sink has no trace."""
-    job = plugins.job
+    job = plugins.facts.job
     assert job.past is not None
-    facts = SinkFacts(history=history, identity=decode_identity(history.identity))
-    return find_sink_conflict(job, plugins.spec, job.past, facts) is None
+    state = SinkFacts(history=history, identity=decode_identity(history.identity))
+    return find_sink_conflict(job, plugins.facts.spec, job.past, state) is None
 
 
 async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool:
@@ -391,10 +403,12 @@ async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool
     return (await sink.count_copy(CopyContext(task=task)) or 0) > copied_rows
 
 
-async def is_copy_edited(plugins: JobPlugins, sink: Sink, content: SinkContent, identity: TaskIdentity | None) -> bool:
+async def is_copy_edited(
+    facts: JobFacts, notices: JobNotices, sink: Sink, content: SinkContent, identity: TaskIdentity | None
+) -> bool:
     """Check whether the rows differ from the fingerprint that `store_fingerprint` has stored. False without one."""
     stored = get_fingerprint(content, identity)
-    return bool(stored) and await read_fingerprint(plugins, sink, stored) not in ("", stored)
+    return bool(stored) and await read_fingerprint(facts, notices, sink, stored) not in ("", stored)
 
 
 def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
@@ -403,26 +417,27 @@ def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
     return identity.fingerprint if identity and identity.fingerprinted == published and content.has_records else ""
 
 
-async def read_fingerprint(plugins: JobPlugins, sink: Sink, previous: str) -> str:
+async def read_fingerprint(facts: JobFacts, notices: JobNotices, sink: Sink, previous: str) -> str:
     """Call `compute_fingerprint`. If the destination cannot be read, warn and return ""."""
     if not isinstance(sink, Comparable):
         return ""
     try:
-        return await sink.compute_fingerprint(plugins.job.key.task, previous)
+        return await sink.compute_fingerprint(facts.job.key.task, previous)
     except Permanent as error:
-        plugins.warn(f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}")
+        notices.warn(f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}")
         return ""
 
 
 def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
-    job = plugins.job
+    facts = plugins.facts
+    job = facts.job
     identity = TaskIdentity(
         created_ms=past.created_ms[0],
         request=past.request,
         generation=job.generation,
-        keeps_rows=plugins.keeps_deleted_rows(index),
-        transforms=hash_transforms(plugins.spec),
-        mask_keys=tuple(list_bindings(plugins, plugins.stream_name)) if has_mask_keys(plugins) else (),
+        keeps_rows=facts.keeps_deleted_rows(index),
+        transforms=hash_transforms(facts.spec),
+        mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
         state_format=STATE_FORMAT,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
@@ -446,50 +461,52 @@ def decode_identity(text: str) -> TaskIdentity | None:
     return identity
 
 
-async def require_shards(plugins: JobPlugins, index: int, sink: Verifiable, reported: Mapping[str, int]) -> None:
+async def require_shards(
+    facts: JobFacts, notices: JobNotices, index: int, sink: Verifiable, reported: Mapping[str, int]
+) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
     `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
     """
-    job = plugins.job
-    past = plugins.job.past
+    job = facts.job
+    past = facts.job.past
     if past is None or not reported:
         return
-    if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):
+    if not facts.replayable and (past.accept_sink or index < len(facts.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
-    positions = await sink.verify_shards(plugins.build_sink_context(index), [*reported], discard=plugins.replayable)
-    positions = {shard: plugins.checkpoints.decrypt(stored) for shard, stored in positions.items()}
+    positions = await sink.verify_shards(facts.build_sink_context(index), [*reported], discard=facts.replayable)
+    positions = {shard: facts.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:
         return
     history = await sink.read_history(job.key.task)
     if (history.generation, history.run) > (job.generation, job.sink_run):
         return  # a newer run has cleaned up after this one; `publish` decides what that means
-    if not plugins.replayable:
-        raise explain_lost_commits(plugins)
+    if not facts.replayable:
+        raise explain_lost_commits(facts)
     error = ShardsLost(lost)
-    await plugins.raise_alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
+    await notices.raise_alert(f"sink {facts.spec.sink[index]['plugin']}: {error}")
     raise error
 
 
-def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
+def explain_lost_commits(facts: JobFacts) -> SinkConflict:
     """Build the error for a sink that has lost commits of a source that delivers each record only once."""
     reason = "it has lost records that this run committed, and the source cannot deliver them again"
     conflict = ConflictReason("sink-behind", reason, "accept the gap")
-    return _build_conflict_error(plugins, conflict, plugins.job.generation)
+    return _build_conflict_error(facts, conflict, facts.job.generation)
 
 
-def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:
-    spec = plugins.spec
+def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation: int) -> SinkConflict:
+    spec = facts.spec
     sentences = [conflict.reason]
-    is_same_remedy = conflict.acceptance == _TAKE_OVER and plugins.replayable and spec.mode == "full" and not spec.sites
-    if plugins.replayable:
+    is_same_remedy = conflict.acceptance == _TAKE_OVER and facts.replayable and spec.mode == "full" and not spec.sites
+    if facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its records and collect everything again"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the records of all other ranges"
-        sentences.append(f"To {refresh}, run `{plugins.format_run_command('--full-refresh', plugins.stream_name)}`")
-        if plugins.job.past and plugins.job.past.accept_sink and generation > plugins.job.generation:
+        sentences.append(f"To {refresh}, run `{facts.format_run_command('--full-refresh', facts.stream_name)}`")
+        if facts.job.past and facts.job.past.accept_sink and generation > facts.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
     if conflict.acceptance and not is_same_remedy:
-        sentences.append(f"To {conflict.acceptance}, run `{plugins.format_run_command('--accept-sink')}`")
+        sentences.append(f"To {conflict.acceptance}, run `{facts.format_run_command('--accept-sink')}`")
     return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

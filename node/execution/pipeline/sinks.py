@@ -199,6 +199,7 @@ class ShardSinks:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._sinks: list[ShardSink] = []
         self.step = ""
         self.opened_at = Checkpoint()
@@ -209,19 +210,19 @@ class ShardSinks:
         """Whether the sinks have published the run together with their last commit."""
 
     async def open(self) -> None:
-        for index in range(len(self._plugins.spec.sink)):
+        for index in range(len(self._facts.spec.sink)):
             await self._create_sink(index)
             await self._open_sink(index)
 
     async def _create_sink(self, index: int) -> None:
-        spec = self._plugins.spec
-        job = self._plugins.job
+        spec = self._facts.spec
+        job = self._facts.job
         self.step = f"sink {spec.sink[index]['plugin']}"
         plugin = await self._plugins.create_sink(index)
         earlier_rejects = DeadLetters(
             job.key.shard,
             allowed=job.dead_budget,
-            secrets=self._plugins.secret_values,
+            secrets=self._plugins.credentials.secret_values,
             list_hidden=self._plugins.list_hidden_fields,
         )
         ordinal = 1 + len(spec.transform) + index
@@ -233,8 +234,8 @@ class ShardSinks:
                 ordinal,
                 earlier_rejects,
                 versions=versions,
-                warn=self._plugins.warn,
-                cipher=self._plugins.checkpoints,
+                warn=self._plugins.notices.warn,
+                cipher=self._facts.checkpoints,
             )
         )
 
@@ -243,7 +244,7 @@ class ShardSinks:
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):
             await verify_sink(self._plugins, index, sink.plugin)
-        context = self._plugins.build_sink_context(index)
+        context = self._facts.build_sink_context(index)
         if self.resume is not None:
             context = msgspec.structs.replace(context, resume=sink.cipher.encrypt(self.resume))
         self.opened_at = await sink.open(context)
@@ -255,15 +256,17 @@ class ShardSinks:
         """
         plugins = self._plugins
         (sink, *others) = self._sinks
-        if others or not records or sink.position is not None or plugins.job.key.kind != "solo":
+        if others or not records or sink.position is not None or plugins.facts.job.key.kind != "solo":
             return
-        if not isinstance(sink.plugin, CommitsAndPublishes) or plugins.job.letters:
+        if not isinstance(sink.plugin, CommitsAndPublishes) or plugins.facts.job.letters:
             return
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):  # as before any publish
             await verify_sink(plugins, 0, sink.plugin)
-        summary = plugins.build_summary(0, ("0",), records)
-        if plugins.replayable and await sink.plugin.commit_and_publish(sink.cipher.encrypt_checkpoint(to), summary):
+        summary = plugins.facts.build_summary(0, ("0",), records)
+        if plugins.facts.replayable and await sink.plugin.commit_and_publish(
+            sink.cipher.encrypt_checkpoint(to), summary
+        ):
             sink.position = to.position
             self.published = True
 
@@ -290,7 +293,7 @@ class ShardSinks:
         for sink in self._sinks:
             if sink.active or sink.finished:
                 continue
-            if not self._plugins.replayable or self._plugins.captures_changes or is_same_position(sink.position, start):
+            if not self._facts.replayable or self._facts.captures_changes or is_same_position(sink.position, start):
                 sink.active = True
                 sink.adopt_earlier_rejects(letters)
 
@@ -369,7 +372,7 @@ class ShardSinks:
             taken = 0
             self.step = sink.step
             if not (sink.plugin.typed or plain):
-                plain = to_json_batch(batch, self._plugins.count_changed_values)
+                plain = to_json_batch(batch, self._plugins.notices.count_changed_values)
             given = batch if sink.plugin.typed or plain is None else plain
             if sink.active:
                 taken = await sink.write(given, letters)
@@ -384,7 +387,7 @@ class ShardSinks:
             if removal is None or not sink.active:
                 continue
             self.step = sink.step
-            if self._plugins.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
+            if self._facts.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
                 await sink.remove_rows(removal if sink.plugin.typed else to_json_batch(removal, None))
             else:
                 sink.warn(

@@ -23,7 +23,9 @@ async def read_rows_by_key(
     plugins: JobPlugins, index: int, stream: str, keys: Sequence[Sequence[Any]]
 ) -> AsyncGenerator[Batch, None]:
     """Yield at least the published rows that have these keys, which are in their JSON form."""
-    copy = CopyContext(task=plugins.job.key.task, stream=stream, key=plugins.spec.sink[index]["key"], mode="upsert")
+    copy = CopyContext(
+        task=plugins.facts.job.key.task, stream=stream, key=plugins.facts.spec.sink[index]["key"], mode="upsert"
+    )
     async with open_copy(plugins, index) as sink:
         if sink is not None:
             await sink.describe_copy(copy)

@@ -36,16 +36,17 @@ class ShardTransforms:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
+        self._facts = plugins.facts
         self._transforms: list[Transform] = []
         self._last_untyped_step = -1
         self._thread: TransformThread | None = None
         self.step = ""
-        self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
+        self.needed = bool(plugins.facts.spec.transform) or plugins.binder.is_needed
 
     async def open(self, stream: str = "") -> None:
         """`stream`: the table of a change stream that the transforms are for."""
         self._transforms = []
-        for index, table in enumerate(self._plugins.spec.transform):
+        for index, table in enumerate(self._facts.spec.transform):
             self.step = f"transform {table['plugin']}"
             self._transforms.append(await self._plugins.create_transform(index, stream))
             if not type(self._transforms[index]).typed:
@@ -91,10 +92,10 @@ class ShardTransforms:
 
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
-        passed = self._plugins.job.passed
+        passed = self._facts.job.passed
         binder = self._plugins.binder
-        stream = self._plugins.stream_name or batch.stream
-        binds = binder.is_needed and not self._plugins.job.letters and bool(batch.records or batch.schema.fields)
+        stream = self._facts.stream_name or batch.stream
+        binds = binder.is_needed and not self._facts.job.letters and bool(batch.records or batch.schema.fields)
         if binds:
             binder.check_streams(batch.stream)
         dropped: list[Dropped] = []
@@ -112,7 +113,7 @@ class ShardTransforms:
         self.step = ""
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
-        if batch.schema.fields and not (batch.records or result.schema.fields) and self._plugins.job.mode == "full":
+        if batch.schema.fields and not (batch.records or result.schema.fields) and self._facts.job.mode == "full":
             result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
 
@@ -123,7 +124,7 @@ class ShardTransforms:
         key = result.schema.key
         fields = tuple(field for field in received.schema.fields if field.name in key)
         if not fields:
-            self._plugins.warn(
+            self._plugins.notices.warn(
                 f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
                 "if the sink has no such table yet, it gets one with the first rows"
             )
@@ -141,7 +142,7 @@ class ShardTransforms:
         return [*fields, list_batch_fields(batch)]
 
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
-        self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
+        self.step = f"transform {self._facts.spec.transform[index]['plugin']}"
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
@@ -149,7 +150,7 @@ class ShardTransforms:
         result = self._call_transform(transform, lambda: apply(transform, batch, rejects))
         if batch.origins is None:
             result = msgspec.structs.replace(result, origins=None)
-        if index == self._last_untyped_step and not self._plugins.has_typed_sinks:
+        if index == self._last_untyped_step and not self._facts.has_typed_sinks:
             return convert_inferred_fields(result)
         return result
 
@@ -165,7 +166,7 @@ class ShardTransforms:
                 check_batch_type(result)
                 result = values.restore_types(result, has_origins=transform.tracks_origins)
                 changed = values.list_changed_fields() if result.records else []
-                report_duplicate_keys(batch.records, changed, self._plugins.count_changed_values)
+                report_duplicate_keys(batch.records, changed, self._plugins.notices.count_changed_values)
                 return result
 
 

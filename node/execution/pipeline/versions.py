@@ -33,8 +33,8 @@ class VersionFilter:
         self._plugins = plugins
         self._index = index
         self._field = field
-        self._key = plugins.spec.sink[index]["key"]
-        self._stored_limit = parse_version(plugins.job.cursor)
+        self._key = plugins.facts.spec.sink[index]["key"]
+        self._stored_limit = parse_version(plugins.facts.job.cursor)
         """No row of an earlier run has a higher version."""
         self._newest: dict[Identity, ordering.SortKey] = {}
         self._highest: ordering.SortKey | None = None
@@ -68,7 +68,7 @@ class VersionFilter:
             self._highest = version
 
     def _warn_of_unknown_order(self, reason: str) -> None:
-        self._plugins.warn(
+        self._plugins.notices.warn(
             f"records did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
             "have replaced a newer one; deliver the files and their lines in that order"
         )
@@ -82,7 +82,7 @@ class VersionFilter:
         self, stream: str, keys: Sequence[Sequence[Any]]
     ) -> dict[Identity, ordering.SortKey | None]:
         wanted = {_identify_key(key): to_json_value(key) for key in keys if None not in key}
-        if not self._plugins.get_sink_traits(self._index).has(Comparable):
+        if not self._plugins.facts.get_sink_traits(self._index).has(Comparable):
             self._warn_of_unknown_order("the sink cannot be read")
             return {}
         stored = {}
@@ -101,12 +101,13 @@ class VersionFilter:
 
 def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | None:
     """Return None unless the sink upserts by key, and the source may deliver records below the task's cursor."""
-    section = plugins.spec.incremental
-    table = plugins.spec.sink[index]
-    if section is None or plugins.job.letters or table.get("mode") != "upsert" or not table.get("key"):
+    facts = plugins.facts
+    section = facts.spec.incremental
+    table = facts.spec.sink[index]
+    if section is None or facts.job.letters or table.get("mode") != "upsert" or not table.get("key"):
         return None
-    is_unordered = plugins.registry.get_source(plugins.source).repeats_keys
-    return VersionFilter(plugins, index, plugins.trace_cursor_field() or section.field) if is_unordered else None
+    is_unordered = facts.registry.get_source(facts.source).repeats_keys
+    return VersionFilter(plugins, index, facts.trace_cursor_field() or section.field) if is_unordered else None
 
 
 def list_values(records: Sequence[Record], name: str) -> list[Any]:

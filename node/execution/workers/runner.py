@@ -22,9 +22,11 @@ from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
+from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.loop import JobLoop, StopReason
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugins import Cadence, JobPlugins, PluginHost, decode_job_spec
+from node.execution.host.plugin_host import Cadence, PluginHost
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules, Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
@@ -285,16 +287,16 @@ class Runner:
             return
         try:
             plugins = JobPlugins(job, self._host)
-            scopes = self.memory.find_scopes(job, plugins.spec) if self.memory.limits else ()
-            if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins):
+            scopes = self.memory.find_scopes(job, plugins.facts.spec) if self.memory.limits else ()
+            if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins.facts):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
-                timeout = plugins.spec.limits.timeout
+                timeout = plugins.facts.spec.limits.timeout
                 entry.pooled = True
                 self._pool.submit_job(
                     job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
                 )
-                if plugins.spec.schedule is not None:
+                if plugins.facts.spec.schedule is not None:
                     self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(job, error))
@@ -302,22 +304,22 @@ class Runner:
         if entry.job_run is not None:
             await entry.job_run.run(task)
             if entry.job_run.ran_without_waiting:
-                self._nonblocking_plugins.add(plugins.names)
+                self._nonblocking_plugins.add(plugins.facts.names)
 
     def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
         """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
             plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
-            simple = plugins.names in self._nonblocking_plugins and can_skip_pipeline(plugins, self._host)
-            if simple and (executor := self._choose_executor(plugins, len(bundle.specs))) is not None:
-                return _BundleEntry(bundle, set(bundle.specs), plugins.names, executor)
+            simple = plugins.facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins.facts)
+            if simple and (executor := self._choose_executor(plugins.facts, len(bundle.specs))) is not None:
+                return _BundleEntry(bundle, set(bundle.specs), plugins.facts.names, executor)
         return None
 
-    def _choose_executor(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
-        scopes = self.memory.find_scopes(plugins.job, plugins.spec)
-        if scopes or not self._can_run_inline(plugins):
-            return self._pool.choose_worker(plugins.job.tenant, scopes)
-        spare = self._pool.find_spare_worker(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
+    def _choose_executor(self, facts: JobFacts, members: int) -> BundleQueue | Worker | None:
+        scopes = self.memory.find_scopes(facts.job, facts.spec)
+        if scopes or not self._can_run_inline(facts):
+            return self._pool.choose_worker(facts.job.tenant, scopes)
+        spare = self._pool.find_spare_worker(facts.job.tenant, members) if members >= LARGE_BUNDLE else None
         return spare or self._queue
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
@@ -345,16 +347,16 @@ class Runner:
         else:
             self._on_job_report(final_report)
 
-    def _can_run_inline(self, plugins: JobPlugins) -> bool:
+    def _can_run_inline(self, facts: JobFacts) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
-        spec = plugins.spec
+        spec = facts.spec
         registry = self._host.registry
-        kind = plugins.job.key.kind
-        if is_companion(spec) or plugins.job.sink_nodes:
+        kind = facts.job.key.kind
+        if is_companion(spec) or facts.job.sink_nodes:
             return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)
-        if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
+        if kind != "publish" and not facts.job.letters and not registry.get_source(facts.source).inline:
             return False
         if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
             return False

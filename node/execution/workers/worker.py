@@ -25,7 +25,8 @@ from node.execution.host.environment import hide_credential_variables
 from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.programs import Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
@@ -154,7 +155,9 @@ class NodeConnection(asyncio.Protocol):
 
     def _send_report(self, report: JobReport) -> None:
         ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
-        frame = encode_frame(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
+        frame = encode_frame(
+            JobReported(report, ended.plugins.facts.names if ended and ended.ran_without_waiting else ())
+        )
         if ended and (counts := self._counters.take_counts()):  # the worker may be replaced before its next tick
             frame = encode_frame(PluginCounted(counts)) + frame
         self._transport.write(frame)

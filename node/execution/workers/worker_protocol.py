@@ -19,7 +19,7 @@ from node.calls import Ask, Call, R, decode_call
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.host.plugin_calls import PLUGIN_CALLS
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.jobs.bundle import BundleProgress
 from node.problems import Refused, build_refusal

@@ -14,7 +14,8 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun

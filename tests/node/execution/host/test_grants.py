@@ -13,7 +13,8 @@ from node.config.config import load_config
 from node.config.sources import ConfigError
 from node.execution.host.grants import Grants
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, build_connection_variable
@@ -53,7 +54,7 @@ def test_a_site_runs_a_command_only_for_a_connection_that_it_allows(tmp_path: Pa
     plugins = JobPlugins(job(source, spec={"isolated": True}, tenant="upstream", policy=policy), host)
     with contextlib.nullcontext() if is_allowed else pytest.raises(CollectError, match="the site does not allow"):
         assert plugins.prepare_source()[1].options.password == "token"
-    assert (tmp_path / "ran").exists() == ("token" in plugins.secret_values) == is_allowed
+    assert (tmp_path / "ran").exists() == ("token" in plugins.credentials.secret_values) == is_allowed
 
 
 def test_a_grant_needs_an_admin_of_the_mesh_and_the_right_system(tmp_path: Path) -> None:

@@ -19,7 +19,10 @@ class LateCopy(diff_recheck.RowChecker):
         self.moments, self.catch_ups = set[float](), catch_ups
         subject: Any = SimpleNamespace(catch_up=self.catch_up, task=SimpleNamespace(state="running"))
         rows: Any = SimpleNamespace(
-            key=["id"], seeks=True, copy=SimpleNamespace(seeks=True), plugins=SimpleNamespace(captures_changes=True)
+            key=["id"],
+            seeks=True,
+            copy=SimpleNamespace(seeks=True),
+            plugins=SimpleNamespace(facts=SimpleNamespace(captures_changes=True)),
         )
         super().__init__(subject, rows, ALL_ROWS)
 

@@ -50,5 +50,5 @@ def test_only_a_hidden_cursor_is_concealed(tmp_path: Path, steps: list[dict[str,
     spec |= {"mode": "incremental", "incremental": {"field": "at"}}
     assert conceal_cursor(msgspec.convert(spec, TaskSpec), "", "4711") == shown
     plugins = RealTask(tmp_path, **spec).build_plugins("plan", since=Since("at", 4711))
-    plugins.warn("nothing after 4711")
-    assert plugins.notices.warnings == (f"nothing after {shown}",)
+    plugins.notices.warn("nothing after 4711")
+    assert plugins.notices.pending.warnings == (f"nothing after {shown}",)

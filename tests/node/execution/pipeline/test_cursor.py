@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Since
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.pipeline.test_pipeline import COMMIT_EVERY_BATCH, StoreFactory
 

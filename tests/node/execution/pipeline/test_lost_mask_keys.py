@@ -9,7 +9,7 @@ import duckdb
 import pytest
 
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from plugins.changes.stops import MASK_KEY_CODE
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields

@@ -11,7 +11,7 @@ import pytest
 
 from collect_node.plugin import Permanent, Retryable, WriterFenced
 from node.execution.host.loop import StopReason
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, MemoryStore, QueueSource

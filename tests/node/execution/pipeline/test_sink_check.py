@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import SinkHistory
 from node.core.protocol.jobs import Job, JobKey, TaskPast
-from node.execution.host.plugins import decode_job_spec
+from node.execution.host.facts import decode_job_spec
 from node.execution.pipeline.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_sink_conflict
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples

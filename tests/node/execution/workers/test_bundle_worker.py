@@ -14,7 +14,7 @@ from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
 from node.execution.host import loop
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers import worker_pool

@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner

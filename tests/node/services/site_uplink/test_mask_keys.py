@@ -13,7 +13,7 @@ from collect_node.schema.sites import AssignedSink, Assignment
 from node.calls import Call, find_handlers
 from node.core.protocol.jobs import JobReport, TaskPast
 from node.execution.host.plugin_calls import StoreDeadLetters
-from node.execution.host.plugins import Cadence
+from node.execution.host.plugin_host import Cadence
 from node.remote.traits import build_buffer_table
 from node.services.site_uplink.forwarder import Forwarder
 from plugins.changes.stops import MASK_KEY_CODE
@@ -72,7 +72,7 @@ class OfflineSite:
         (self.folder / name).mkdir()
         host: Any = SimpleNamespace(data=self.folder / name, secrets=SimpleNamespace(cipher=Cipher()))
         self.forwarder = Forwarder(host, self, self)
-        self.forwarder.set_assignments({"main": (ASSIGNMENT, self.task.build_plugins("plan").job.key.task)})
+        self.forwarder.set_assignments({"main": (ASSIGNMENT, self.task.build_plugins("plan").facts.job.key.task)})
         running = asyncio.create_task(self.forwarder.run(1 << 20))
         try:
             await wait_until(is_open, "the buffer is open", every=0.01)

@@ -12,7 +12,7 @@ import pytest
 
 from collect_node.plugin import Batch, CollectContext, Record
 from node.core.protocol.jobs import JobKey, JobReport
-from node.execution.host.plugins import Cadence, PluginHost
+from node.execution.host.plugin_host import Cadence, PluginHost
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
 from tests.node.execution.conftest import JobHarness, job

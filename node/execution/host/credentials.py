@@ -1,0 +1,203 @@
+"""Reads the connections and secrets that a job may use, and puts them into the options of its plugins."""
+
+import errno
+import re
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import unquote
+
+import msgspec
+
+from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
+from collect_node.plugin.context import SecretHosts
+from collect_node.schema.access import TenantPolicy
+from node.execution.host.facts import JobFacts
+from node.execution.host.grants import Grant
+from node.execution.host.plugin_calls import ReplaceSecret
+from node.execution.host.plugin_host import PluginHost
+from node.problems import Refused
+from node.spec import connections
+from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret
+from plugins.credentials.renewal import Renewable
+from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
+
+_Secret = tuple[str, tuple[str, ...] | None]
+"""A value, and the hosts that it is bound to."""
+_URL_USER = re.compile(r"[\w+]+://([^:/?@]+)@")
+
+
+class UsedCredentials(msgspec.Struct, frozen=True):
+    """What a job has read, together with the jobs that are derived from it."""
+
+    secret_values: set[str] = set()
+    first_connections: dict[str, connections.Connection] = {}
+    first_secrets: dict[str, str] = {}
+    command_passwords: set[Renewable[str]] = set()
+
+
+class JobCredentials:
+    """The connections and secrets of one job. `secret_values`: the secrets that it has read, to be masked in texts."""
+
+    def __init__(self, facts: JobFacts, host: PluginHost, used: UsedCredentials) -> None:
+        self._facts = facts
+        self._host = host
+        self.used = used
+        self.secret_values = used.secret_values
+
+    def read_connection(self, table: Mapping[str, Any]) -> connections.Connection | None:
+        """Return the connection that a source or a sink names, if any. Raises Retryable if this node lacks it."""
+        if "connection" not in table:
+            return None
+        connection = self._host.secrets.read_connection(self._facts.job.tenant, table["connection"])
+        key = connections.make_connection_key(self._facts.job.tenant, connection.info.name)
+        is_trusted = connection.info.granted or self._host.secrets.find_env_variable(key)  # as in `collect copy`
+        if not (is_trusted or self._facts.spec.isolated):  # it could lead beyond the tenant's files and networks
+            raise Permanent(
+                f"the admin of a tenant has added the connection {connection.info.name!r}, so only isolated tasks may "
+                f"use it; apply the task again while the tenant {self._facts.job.tenant} exists, or add the connection "
+                "with a token for the whole mesh",
+                code="permission",
+            )
+        self.secret_values.update(connections.iter_tunnel_secrets(connection.spec))
+        self.used.first_connections.setdefault(table["connection"], connection)
+        return connection
+
+    def find_grant(self, connection: connections.Connection | None) -> Grant:
+        """At a site, its owner must allow the connection before any command runs for it."""
+        if connection is not None and self._facts.job.tenant == UPSTREAM:
+            self._require_site_connection(connection.info.name)
+        grant = self._host.grants.find_grant(connection)
+        if renewed := grant.password or grant.aws_keys:
+            renewed.add_to_mask(self.secret_values)
+        return grant
+
+    def _require_site_connection(self, name: str) -> None:
+        if not may_use_connection(self._facts.job.policy or TenantPolicy(), name):
+            remedy = explain_grant(UPSTREAM, "connections", name)
+            raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
+
+    async def prefetch_password(self, table: Mapping[str, Any]) -> None:
+        """Run the command of the table's connection, if it has one, so that `fill_password` need not block."""
+        if "connection" in table and (password := self.find_grant(self.read_connection(table)).password):
+            await password.fetch()
+
+    def fill_password(self, connection: connections.Connection, password: Renewable[str]) -> connections.Connection:
+        """Return the connection with the password that its command has printed."""
+        self.used.command_passwords.add(password)
+        return connections.fill_password(connection, password.read())
+
+    def resolve_options(
+        self,
+        plugin_class: type[Plugin],
+        table: Mapping[str, Any],
+        reserved_keys: frozenset[str],
+        connection: connections.Connection | None,
+    ) -> tuple[Any, SecretHosts]:
+        """Return the options of a plugin, and the secrets in them."""
+        credentials: dict[str, str] = {}
+        secrets: dict[str, Sequence[str] | None] = {}
+        if connection is not None:
+            table, credentials = self._apply_connection(plugin_class, table, connection)
+            own_hosts = [host for host, _ in connections.list_endpoints(connection.spec)]
+            for value in credentials.values():
+                secrets |= dict.fromkeys(connections.iter_credential_forms(value), own_hosts)
+            self.secret_values.update(secrets)
+        given = {key: value for key, value in table.items() if key not in reserved_keys}
+        used: dict[str, _Secret] = {}
+        try:
+            options = resolve_options(
+                plugin_class.Options, given, lambda name: credentials.get(name) or self._read_secret(used, name)
+            )
+        except OptionErrors as error:
+            raise Permanent(
+                f"{error}; run `collect plugins show {table['plugin']}` to see its options", code="options"
+            ) from None
+        for name, (value, hosts) in used.items():
+            if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(plugin_class, options))):
+                raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
+            secrets[value] = secrets.get(value) or hosts
+        if "url" in table and (user := _URL_USER.match(str(table["url"]))):
+            # The user name is shown anyway; masking it would reveal the password.
+            self.secret_values.discard(unquote(user[1]))
+        return options, secrets
+
+    def _apply_connection(
+        self, plugin_class: type[Plugin], table: Mapping[str, Any], connection: connections.Connection
+    ) -> tuple[dict[str, Any], dict[str, str]]:
+        """Return the table with the connection's address and options, and the values of the secrets that it gained."""
+        info = connection.info
+        credentials = dict[str, str]()
+
+        def name_secret(value: str) -> str:
+            credentials[name := uuid.uuid4().hex] = value  # no task can guess this name
+            return name
+
+        if connections.has_moved(dict(table), info) and self._facts.keeps_state:
+            raise Permanent(
+                f"the connection {info.name!r} now leads to {info.url}, but the task has its position from "
+                f"{table['connection_url'].partition('#')[0]}; change the connection back, or run "
+                f"`{self._facts.format_run_command('--full-refresh')}` to collect everything again",
+                code="connection",
+            )
+        if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
+            remedy = f"start a new run with `{self._facts.format_run_command('').strip()}`"
+            raise Permanent(f"the connection {info.name!r} was changed during this run; {remedy}", code="connection")
+        try:
+            bound = connections.bind_table(dict(table), info, plugin_class)
+            return connections.add_credentials(bound, connection, name_secret), credentials
+        except InvalidOption as error:
+            raise Permanent(f"{error}; {error.remedy}", code="options") from None
+
+    def read_first_secret(self, name: str) -> str:
+        """Return the value that a secret had when this job first read it."""
+        return self.used.first_secrets.get(name) or self._read_secret({}, name)
+
+    def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
+        """Return the value of a secret, and add it to `used` with its hosts."""
+        tenant = self._facts.job.tenant
+        policy = self._facts.job.policy
+        if self._facts.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
+            remedy = explain_grant(tenant, "secrets", name)
+            raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
+        value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
+        self.secret_values.add(value)
+        self.used.first_secrets.setdefault(name, value)
+        return value
+
+    async def replace_secret(self, table: Mapping[str, Any], path: Sequence[str | int], value: str, task: str) -> bool:
+        """See `PluginContext.replace_secret`."""
+        reference: Any = table
+        for key in path:
+            reference = reference[key]
+        if self._facts.spec.isolated or not isinstance(reference, dict):
+            return False
+        self.secret_values.add(value)
+        if self._host.ask is not None:
+            try:
+                await self._host.ask(ReplaceSecret(reference["secret"], value, task))
+            except Refused as refused:
+                if refused.problem.status == 403:
+                    raise PermissionError(errno.EPERM, refused.problem.detail) from None
+            else:
+                return True
+        self._host.secrets.replace_value(reference["secret"], value)
+        return True
+
+    def has_outdated_credentials(self) -> bool:
+        """Check whether a connection or a secret has changed since this job first read it."""
+        secrets = self._host.secrets
+        tenant = self._facts.job.tenant
+        try:
+            return any(secrets.get(name) != old for name, old in self.used.first_secrets.items()) or any(
+                secrets.read_connection(tenant, name).spec != old.spec
+                for name, old in self.used.first_connections.items()
+            )
+        except Retryable:  # it is being replaced, or was deleted
+            return True
+
+    def discard_command_passwords(self) -> bool:
+        """Let the next attempt run the commands of this job's connections again. Returns whether there are any."""
+        for password in self.used.command_passwords:
+            password.discard()
+        return bool(self.used.command_passwords)

@@ -1,0 +1,245 @@
+"""What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
+
+import shlex
+from collections.abc import Sequence
+
+import msgspec
+
+from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits
+from collect_node.plugin.context import SITE
+from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job
+from node.execution.host.change_rules import choose_change_modes, holds_mirror
+from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
+from node.spec.effective import deletes_rows
+from node.spec.masks import hides_values
+from node.spec.streams import has_placeholder, list_all_transforms, merge_stream_rules, narrow_spec, trace_cursor_field
+from plugins.registry import PluginRegistry
+from plugins.site_buffer import BUFFER_SINK
+from state.facts import split_shard_key
+
+_decode = msgspec.json.Decoder(TaskSpec).decode
+
+
+class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts of one job, which do not change while it runs."""
+
+    job: Job
+    registry: PluginRegistry
+    task_spec: TaskSpec
+    """The whole task, as it was submitted."""
+    spec: TaskSpec
+    """The task with the settings of this job's stream."""
+    source: str
+    """The name of the source plugin."""
+    stream_name: str
+    """The one of several streams to which the job is narrowed."""
+    stream: str
+    """`stream_name`, or else the option `stream` of the source."""
+    captures_changes: bool
+    writes_to_buffer: bool
+    """Whether the main mesh has assigned the task to this site."""
+
+    @property
+    def needs_encryption(self) -> bool:
+        """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
+        return hides_values(self.task_spec) and not self.writes_to_buffer
+
+    @property
+    def checkpoints(self) -> CheckpointCipher:
+        if not (key := self.job.checkpoint_key):
+            return NO_CIPHER
+        return CheckpointCipher(
+            key=key,
+            encrypts=self.needs_encryption,
+            refresh_command=self.format_run_command("--full-refresh", self.stream_name),
+        )
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The plugin names of the source and the sinks."""
+        return (self.source, *[str(sink["plugin"]) for sink in self.spec.sink])
+
+    @property
+    def follows_log(self) -> bool:
+        """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
+        return self.spec.mode == "incremental" and self.registry.get_source(self.source).captures_changes
+
+    @property
+    def replayable(self) -> bool:
+        """Whether the source can be read again from an earlier position."""
+        return bool(self.job.letters) or self.registry.get_source(self.source).replayable
+
+    @property
+    def deterministic(self) -> bool:
+        """Whether the source yields the same batches when it is read again."""
+        return self.registry.get_source(self.source).deterministic
+
+    @property
+    def needs_rate_limit(self) -> bool:
+        """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
+        if not self.job.rate or self.job.letters:
+            return False
+        return not self.registry.get_source(self.source).limits_own_rate
+
+    @property
+    def can_discard_run(self) -> bool:
+        """Whether a new run can take the place of an unpublished one without storing a record twice."""
+        sinks = [(table, self.registry.get_sink_traits(table)) for table in self.spec.sink]
+        return all((table.get("mode") == "upsert" and not sink.is_log) or sink.stages_runs for table, sink in sinks)
+
+    @property
+    def has_typed_sinks(self) -> bool:
+        """Whether all sinks take columns and typed values."""
+        return all(self.registry.get_sink_traits(table).typed for table in self.spec.sink)
+
+    @property
+    def runs_code(self) -> bool:
+        """Whether a transform is not `typed`, and so needs exact values."""
+        tables = list_all_transforms(self.spec)
+        return bool(tables) and not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether a run depends on what earlier runs have collected."""
+        return self.task_spec.mode != "full" or self.registry.get_source(self.source).compares_runs
+
+    @property
+    def byte_quota(self) -> int | None:
+        """The lowest quota of the tenant that counts bytes; None: it has none."""
+        if (policy := self.job.policy) is None:
+            return None
+        quotas = (policy.storage, policy.bytes_per_day)
+        return min((quota for quota in quotas if quota is not None), default=None)
+
+    def format_run_command(self, option: str, stream: str = "") -> str:
+        """Return the command that runs the task with an option, for error messages."""
+        spec = self.spec
+        tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant != "default" else ""
+        only = f" --stream {shlex.quote(stream)}" if stream else ""
+        return f"collect run {spec.name or self.job.key.task}{tenant} {option}{only}"
+
+    def get_sink_traits(self, index: int) -> SinkTraits:
+        return self.registry.get_sink_traits(self.spec.sink[index])
+
+    def is_sink_remote(self, index: int) -> bool:
+        return any(self.job.sink_nodes[index : index + 1])
+
+    def names_site_in_key(self, stream: str = "") -> bool:
+        """Check whether the task file of a site has `_site` in a key, and the plan has not bound it to a column."""
+        if self.job.stream and any(SITE in sink.key and len(sink.key) > 1 for sink in self.job.stream.sinks):
+            return False
+        whole = self.task_spec
+        keys = [merge_stream_rules(whole, self.stream_name or stream).key, *(table.get("key") for table in whole.sink)]
+        return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
+
+    def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
+        """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
+        return [] if [*key] == [SITE] and self.names_site_in_key(stream) else [*key]
+
+    def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
+        """Return a key as a site sends it, which is with another name for a column `_site` of the source."""
+        if not self.writes_to_buffer or self.names_site_in_key():
+            return tuple(key)
+        return rename_site_in_key(key)
+
+    def sweeps_absent_rows(self, index: int) -> bool:
+        """Check whether the run is a full upsert that deletes or marks the rows that it has not seen.
+
+        It must not do that if it has dead letters, whose rows would seem absent.
+        """
+        table = self.spec.sink[index]
+        is_full = self.job.mode == "full" and self.job.replaces and not self.captures_changes
+        return is_full and table.get("mode") == "upsert" and deletes_rows(table)
+
+    def keeps_deleted_rows(self, index: int) -> bool:
+        """Check whether the sink holds rows that the source may no longer have, which starting over would lose."""
+        table = self.spec.sink[index]
+        reads_all = self.spec.mode == "full"
+        if table.get("mode") == "upsert" or (self.captures_changes and table.get("mode") != "append"):
+            if self.writes_to_buffer:  # a site does not know the options of the real sink
+                return True
+            on_delete = choose_on_delete(table.get("on_delete"), changes=self.captures_changes)
+            return not (on_delete == "delete" and (reads_all or self.captures_changes))
+        return table.get("mode") == "append" or not reads_all
+
+    def trace_cursor_field(self) -> str:
+        """Return the name under which the sinks get the cursor; "" if they do not."""
+        return trace_cursor_field(self.spec, self.stream, self.registry)
+
+    def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
+        job = self.job
+        table = self.spec.sink[index]
+        return SinkContext(
+            task=job.key.task,
+            run=job.sink_run,
+            shard=split_shard_key(job.key.shard)[1] if shard is None else shard,
+            token=job.token,
+            stream=self.stream,
+            generation=job.generation,
+            key=self.name_site_key(key) if (key := table.get("key", ())) and self.writes_to_buffer else key,
+            mode=table.get("mode") or self._choose_default_mode(index),
+            resume=self.checkpoints.encrypt(job.resume),
+            replaces=self._should_replace(index),
+            consumed=self.spec.expect.consumed,
+            reports_deletes=self.registry.get_source(self.source).compares_runs,
+            mixes_streams=self.spec.combine_streams and not has_placeholder(table),
+            version_field=self.trace_cursor_field() if job.letters else "",
+            changes=self.captures_changes,
+        )
+
+    def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
+        """Build the summary of the run that this sink is to publish."""
+        job = self.job
+        table = self.spec.sink[index]
+        return RunSummary(
+            task=job.key.task,
+            run=job.sink_run,
+            generation=job.generation,
+            shards=shards,
+            records=records,
+            complete=job.complete,
+            replaces=self._should_replace(index),
+            token=job.token,
+            key=table.get("key", ()) if table.get("mode") == "upsert" else (),
+        )
+
+    def _should_replace(self, index: int) -> bool:
+        """A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh."""
+        if self.captures_changes and holds_mirror(self.spec, self.registry):  # it replaces each table by itself
+            return False
+        return self.job.replaces and (self.job.mode != "full" or self.spec.sink[index].get("mode") != "append")
+
+    def _choose_default_mode(self, index: int) -> str:
+        """A full refresh of an incremental task replaces too, but later runs will append to its rows."""
+        modes = self.get_sink_traits(index).modes
+        return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
+
+
+def read_job_facts(job: Job, registry: PluginRegistry) -> JobFacts:
+    spec = task_spec = decode_job_spec(job.spec)
+    if job.stream is not None or b"{stream}" in job.spec:
+        spec = narrow_spec(spec, job.stream, registry)
+    source = str(spec.source["plugin"])
+    captures_changes = job.mode == "incremental" and not job.letters and registry.get_source(source).captures_changes
+    stream_name = job.stream.name if job.stream else ""
+    return JobFacts(
+        job=job,
+        registry=registry,
+        task_spec=task_spec,
+        spec=choose_change_modes(spec, registry) if captures_changes else spec,
+        source=source,
+        stream_name=stream_name,
+        stream=stream_name or str(spec.source.get("stream", "")),
+        captures_changes=captures_changes,
+        writes_to_buffer=BUFFER_SINK in [table["plugin"] for table in spec.sink],
+    )
+
+
+def decode_job_spec(spec: bytes) -> TaskSpec:
+    """Decode the canonical spec. Raises Permanent (code "spec") if it is damaged."""
+    try:
+        return _decode(spec)
+    except msgspec.MsgspecError as error:
+        raise Permanent(f"the stored task is damaged: {error}; submit it again", code="spec") from None

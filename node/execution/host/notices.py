@@ -1,0 +1,112 @@
+"""What a job tells its user: warnings, changed values, alerts and log lines, without secrets or hidden values."""
+
+import functools
+from typing import Any
+
+from collect_node.plugin.context import WriteReport
+from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
+from node.core.protocol.jobs import JobCounts
+from node.execution.host.facts import JobFacts
+from node.execution.host.letter_masks import list_cursor_texts, mask_message
+from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
+from node.spec.masks import hides_cursor, hides_values
+from state.facts import SinkWrites, merge_drop_counts, merge_schema_changes
+
+MAX_NOTICE_LENGTH = 300
+"""Characters."""
+
+
+class JobNotices:
+    """The notices of one job. `hidden_cursors`: the texts of its cursor values, if the task hides that field."""
+
+    def __init__(self, facts: JobFacts, host: PluginHost, secret_values: set[str]) -> None:
+        job = facts.job
+        self._facts = facts
+        self._host = host
+        self._secret_values = secret_values
+        self.key = job.key
+        """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
+        self.pending = JobCounts()
+        """The `changed` values, `schema_changes` and `warnings` that were reported since `take_notices`."""
+        self.has_duplicate_keys = False
+        """A plugin has kept only the last value of a key that a JSON object repeats."""
+        self._writes: dict[object, SinkWrites] = {}
+        self.hidden_cursors: set[str] = set()
+        if job.since and job.since.field and hides_cursor(facts.task_spec, facts.stream_name):
+            self.hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
+
+    def warn(self, text: str) -> None:
+        self.pending.warnings = merge_schema_changes(self.pending.warnings, (self._mask_notice(text),))
+
+    def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        self.has_duplicate_keys |= reason == DUPLICATE_KEY
+        field = f"{self._facts.stream_name}.{field}" if self._facts.stream_name else field
+        changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
+        self.pending.changed = merge_drop_counts(self.pending.changed, changed)
+
+    def report_schema_change(self, text: str) -> None:
+        text = f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text
+        self.pending.schema_changes = merge_schema_changes(self.pending.schema_changes, (self._mask_notice(text),))
+
+    def report_writes(self, report: WriteReport) -> None:
+        since_ms = int(report.waits_since * 1000)
+        self._writes[report.place] = SinkWrites(report.day_bytes, self._mask_notice(report.wait), since_ms)
+
+    def sum_writes(self) -> SinkWrites | None:
+        """Return what the sinks have last reported of their writes; None if none has."""
+        return functools.reduce(SinkWrites.add, [*self._writes.values()]) if self._writes else None
+
+    def add_notices(self, index: int, remote: JobCounts) -> None:
+        if remote.writes:
+            self._writes[index] = remote.writes
+        notices = self.pending
+        notices.changed = merge_drop_counts(notices.changed, remote.changed)
+        notices.schema_changes = merge_schema_changes(notices.schema_changes, remote.schema_changes)
+        notices.warnings = merge_schema_changes(notices.warnings, remote.warnings)
+
+    def take_notices(self) -> JobCounts | None:
+        """Return the notices since the last call, if there are any."""
+        if not (self.pending.changed or self.pending.schema_changes or self.pending.warnings):
+            return None
+        notices = self.pending
+        self.pending = JobCounts()
+        return notices
+
+    async def raise_alert(
+        self, text: str, *, critical: bool = False, recurring: bool = False, resolved: bool = False
+    ) -> None:
+        """See `PluginContext.alert`."""
+        end: AlertEnd = "next-run" if recurring else "timeout"
+        await self.send_alert(text, "now" if resolved else end, critical=critical)
+
+    async def send_alert(self, text: str, end: AlertEnd, *, critical: bool = False) -> None:
+        if self._host.ask is not None:
+            masked = replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))
+            if end != "now":
+                self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
+            await self._host.ask(
+                RaiseAlert(self._facts.job.tenant, self.key.task, self._facts.spec.name, masked, critical, end)
+            )
+
+    def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
+        if secrets := frozenset(self._secret_values):  # a thread may add a renewed one
+            # A program's output is logged line by line, so each line of a secret such as a PEM key is masked too.
+            values = {part for value in secrets for part in (value, *value.splitlines()) if part}
+            event = mask_record(event, values)
+            fields = mask_record(fields, values)
+        fields = {name: self.hide_values(value) if isinstance(value, str) else value for name, value in fields.items()}
+        self._host.log(self.hide_values(event), plugin=plugin, task=self.key.task, **fields)
+
+    def describe_holder(self) -> str:
+        return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
+
+    def hide_values(self, text: str) -> str:
+        """Remove from a message what a source may quote of the fields that the task hides."""
+        if not hides_values(self._facts.task_spec):
+            return text
+        return mask_message(text, frozenset(self.hidden_cursors), str(self._facts.spec.source))
+
+    def _mask_notice(self, text: str) -> str:
+        return replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))[:MAX_NOTICE_LENGTH]

@@ -1,0 +1,81 @@
+"""What one process provides for the plugins of all its jobs."""
+
+import time
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from collect_node.platform import find_isolation_problem
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Metrics, Network, Program
+from node.calls import Ask
+from node.core.protocol.jobs import Job
+from node.execution.host.grants import Grants
+from node.execution.host.loop import TimeSlice
+from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import Sandboxes
+from node.execution.host.secrets import Secrets
+from node.spec import connections
+from node.spec.tenant_grants import UPSTREAM
+from plugins.net import NetworkRules
+from plugins.registry import PluginRegistry
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cadence:
+    """How often a shard commits and reports.
+
+    A commit is due when `commit_seconds`, `commit_bytes` or `commit_letters` is reached. Larger values write
+    fewer and larger files, and repeat more work after a crash. `commit_letters` keeps a report below 1 MB.
+    `report_seconds`: the shortest time between two reports, not counting those sent at a commit.
+    `member_seconds`: if the members of a bundle take longer in a worker, they are spread over all workers.
+    """
+
+    commit_seconds: float = 10.0
+    commit_bytes: int = 64_000_000
+    commit_letters: int = 500
+    report_seconds: float = 1.0
+    member_seconds: float = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class PluginHost:
+    """What one process provides for its jobs. `clock`: seconds since the epoch. `monotonic`: monotonic seconds."""
+
+    registry: PluginRegistry
+    roots: FolderRoots
+    secrets: Secrets
+    metrics: Callable[[str], Metrics]
+    log: Callable[..., None]
+    clock: Callable[[], float] = time.time
+    monotonic: Callable[[], float] = time.monotonic
+    turn: TimeSlice = field(default_factory=lambda: TimeSlice(time.monotonic))
+    http: Callable[..., Any] | None = None
+    network: Network | None = None
+    ask: Ask | None = None
+    programs: Mapping[str, Program] = field(default_factory=dict)
+    functions: Mapping[str, str] = field(default_factory=dict)
+    cadence: Cadence = field(default_factory=Cadence)
+    sandboxes: Sandboxes | None = None
+    grants: Grants = field(default_factory=lambda: Grants({}))
+    shared: dict[Hashable, Any] | None = None
+    """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
+
+    def isolate_for(self, job: Job) -> "PluginHost":
+        """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""
+        if job.policy is None and job.tenant == UPSTREAM:
+            raise Permanent("this node is no longer a site, so it does not run the tasks of a main mesh", code="tenant")
+        if job.policy is None or self.sandboxes is None:
+            remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
+            raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
+        if problem := find_isolation_problem():
+            raise Permanent(problem, code="tenant")
+        roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)
+        return replace(self, programs={}, functions={}, roots=roots, network=network, http=web.get_session)
+
+    def restrict_to(self, connection: connections.Connection) -> "PluginHost":
+        """Return a host with the network rules and the HTTP sessions of a connection."""
+        assert self.sandboxes is not None
+        assert isinstance(self.network, NetworkRules)
+        _, network, web = self.sandboxes.ensure_connection_sandbox(self.network, connection)
+        return replace(self, network=network, http=web.get_session)
