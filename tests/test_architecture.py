@@ -3,6 +3,7 @@
 import ast
 import functools
 import graphlib
+import inspect
 import re
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from typing import get_type_hints
 import pytest
 
 from collect_node.plugin import Sink, Source, Transform
+from plugins.sql.database import Database, DatabaseRole
+from plugins.sql.url import load_dialects
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
@@ -186,6 +189,17 @@ def test_rooms_import_only_what_stands_before_them() -> None:
         if ROOMS.index(find_room(other)) > ROOMS.index(find_room(module))
     ]
     assert not wrong, "\n".join(sorted(wrong))
+
+
+def test_no_class_of_an_sql_dialect_has_over_forty_public_methods() -> None:
+    """Inherited methods and properties count too."""
+    load_dialects()
+    classes: list[type[object]] = [Database, DatabaseRole]
+    while classes:
+        current = classes.pop()
+        classes += [child for child in current.__subclasses__() if child.__module__.startswith("plugins.")]
+        methods = inspect.getmembers(current, lambda member: callable(member) or isinstance(member, property))
+        assert sum(not name.startswith("_") for name, _ in methods) <= 40, current
 
 
 def test_shared_sql_code_imports_no_dialect() -> None:

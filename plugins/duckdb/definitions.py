@@ -14,7 +14,7 @@ from plugins.table_names import ALL_SCHEMAS
 
 
 async def read_definitions(db: Database, session: Session, schema: str | None, table: str | None) -> Definitions:
-    """See `Database.read_definitions`. Macros are not listed, because `duckdb_functions()` is slow."""
+    """See `DatabaseCatalog.read_definitions`. Macros are not listed, because `duckdb_functions()` is slow."""
     place, name = db.locate_table(schema, table) if table else (schema, None)
     rows = await db.fetch_rows(_OBJECTS, place or db.default_schema, name)
     named = (

@@ -25,6 +25,10 @@ from plugins.sql.database import (
     ChangeCounter,
     Column,
     Database,
+    DatabaseCatalog,
+    DatabaseEditor,
+    DatabaseReader,
+    DatabaseWriter,
     FetchRows,
     Row,
     RowPage,
@@ -67,6 +71,8 @@ _ISO_INTERVAL = (
 
 
 class Duckdb(Database):
+    """A connection to a DuckDB file."""
+
     name = "DuckDB"
     default_schema = "main"
     nulls_last = takes_tables = swaps_tables = is_columnar = True
@@ -77,32 +83,34 @@ class Duckdb(Database):
 
     def __init__(self, settings: ConnectionSettings) -> None:
         self.label = settings.url.path
-        self._settings = settings
+        self.settings = settings
+        self.catalog: DuckdbCatalog = DuckdbCatalog(self)
+        self.reader = DuckdbReader(self)
+        self.editor = DuckdbEditor(self)
+        self.writer = DuckdbWriter(self)
 
     async def connect(self) -> Self:
-        if not self._settings.target and not self._settings.file.is_file():
+        if not self.settings.target and not self.settings.file.is_file():
             raise Permanent(f"{self.label}: no such file; check the path and the root", code="source-missing")
-        self._session = Session(self._settings)
+        self.session = Session(self.settings)
         return self
 
     async def close(self) -> None:
-        await self._session.close()
+        await self.session.close()
 
     def quote_table(self, schema: str | None, name: str) -> str:
         """Name the database too. A schema that is named like the file would be ambiguous."""
         schema, name = self.locate_table(schema, name)
-        return self.quote_name(self._session.file.catalog, schema, name) if schema else self.quote_name(name)
-
-    # ---- statements
+        return self.quote_name(self.session.file.catalog, schema, name) if schema else self.quote_name(name)
 
     async def execute(self, statement: str, *values: Any) -> None:
-        await self._session.execute(statement, values)
+        await self.session.execute(statement, values)
 
     async def execute_script(self, script: str) -> bool:
-        return await self._session.execute_script(script)
+        return await self.session.execute_script(script)
 
     async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        return await self._session.run(lambda db: fetch_result(db, statement, values))
+        return await self.session.run(lambda db: fetch_result(db, statement, values))
 
     async def fetch_page(
         self,
@@ -137,53 +145,40 @@ class Duckdb(Database):
             with bind_parameters(db, statement, values) as (parsed, parameters):
                 return read(db.sql(parsed, params=parameters).to_arrow_reader(FETCH_ROWS))
 
-        return await self._session.run(read_batches)
+        return await self.session.run(read_batches)
 
     async def begin_transaction(self, *, read_only: bool) -> None:
         if not read_only:  # a single statement already reads a consistent snapshot
-            await self._session.begin()
+            await self.session.begin()
 
     async def end_transaction(self, *, commit: bool) -> None:
-        await self._session.end(commit=commit)
+        await self.session.end(commit=commit)
 
-    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- the contract's
-        return f"a snapshot would have kept other programs from writing to {self.label}"
 
-    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
-        return {"": digest_file_versions(self._settings.file, ".wal")}
-
-    # ---- the catalogue
-
+class DuckdbCatalog(DatabaseCatalog[Duckdb]):
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         if schema == ALL_SCHEMAS:
             return (await self.survey_tables()).tables
         statement = f"SELECT table_name, estimated_size FROM duckdb_tables() WHERE {_IN_SCHEMA} ORDER BY 1"
-        tables = await self.fetch_rows(statement, schema)
+        tables = await self._db.fetch_rows(statement, schema)
         return {name: rows for name, rows in tables if not name.startswith(INTERNAL_PREFIX)}
 
     async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:  # noqa: ARG002 -- the contract's
-        rows = await self.fetch_rows(
+        rows = await self._db.fetch_rows(
             "SELECT schema_name, table_name, estimated_size FROM duckdb_tables() "
             f"WHERE database_name = current_database() AND schema_name <> '{STATE_SCHEMA}' "
             "AND NOT starts_with(table_name, '_collect_') ORDER BY schema_name <> 'main', 1, 2"
         )
-        return TableSurvey(tables={self.qualify_table(schema, name): size for schema, name, size in rows})
-
-    async def create_schema(self, schema: str) -> None:
-        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(self._session.file.catalog, schema)}")
+        return TableSurvey(tables={self._db.qualify_table(schema, name): size for schema, name, size in rows})
 
     async def list_other_schemas(self, schema: str) -> list[str]:
         where = f"database_name = current_database() AND schema_name <> {PLACEHOLDER}"
-        rows = await self.fetch_rows(f"SELECT DISTINCT schema_name FROM duckdb_tables() WHERE {where}", schema)
+        rows = await self._db.fetch_rows(f"SELECT DISTINCT schema_name FROM duckdb_tables() WHERE {where}", schema)
         return sorted(name for (name,) in rows if name != STATE_SCHEMA)
-
-    async def ensure_schema(self, schema: str) -> None:
-        if schema != ALL_SCHEMAS:
-            await self.create_schema(schema)
 
     async def survey_schema(self, schema: str | None) -> SchemaSurvey:
         name = (schema or "main").lower()
-        rows = await self.fetch_rows(
+        rows = await self._db.fetch_rows(
             "SELECT lower(schema_name), '' FROM duckdb_schemas() WHERE database_name = current_database() UNION ALL "
             "SELECT lower(schema_name), table_name FROM duckdb_tables() WHERE database_name = current_database() "
             f"AND starts_with(table_name, '{STATE_MARKER}')"
@@ -191,47 +186,27 @@ class Duckdb(Database):
         markers = [table for owner, table in rows if owner == STATE_SCHEMA]
         return SchemaSurvey(name, name == "main", (name, "") in rows, (name, STATE_MARKER) in rows, markers, True)
 
-    async def _read_catalogue(self, view: str, columns: str, schema: str | None, name: str) -> Sequence[Row]:
+    async def read_view(self, view: str, columns: str, schema: str | None, name: str) -> Sequence[Row]:
         statement = f"SELECT {columns} FROM duckdb_{view}() WHERE {_OF_TABLE}"
-        return await self.fetch_rows(statement, *self.locate_table(schema, name))
+        return await self._db.fetch_rows(statement, *self._db.locate_table(schema, name))
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
-        return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
+        return next((sql for (sql,) in await self.read_view("tables", "sql", schema, name)), None)
 
     async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
-        return await self._read_catalogue("triggers", "trigger_name, sql", schema, name)
+        return await self.read_view("triggers", "trigger_name, sql", schema, name)
 
     async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
         """The name of each sequence is a string literal."""
-        rows = await self._read_catalogue("columns", "column_name, column_default, numeric_precision", schema, name)
+        rows = await self.read_view("columns", "column_name, column_default, numeric_precision", schema, name)
         return [
             TableSequence(column, match[1])
             for column, default, digits in rows
             if digits and (match := re.fullmatch(r"nextval\(('(?:[^']|'')+')\)", default or ""))
         ]
 
-    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
-        """Draw two numbers, because the catalogue does not tell which of its sequences a default names."""
-        column = self.quote_name(sequence.column)
-        [[first, second]] = await self.fetch_rows(f"SELECT nextval({sequence.name}), nextval({sequence.name})")
-        extreme, reached = ("max", ">=") if second > first else ("min", "<=")
-        [[used]] = await self.fetch_rows(
-            f"SELECT {extreme}({column})::BIGINT FROM {table} WHERE {column} {reached} {first:d}"
-        )
-        if used is None:
-            await self.fetch_rows(f"SELECT setval({sequence.name}, {first:d}, false)")
-        else:
-            await self.fetch_rows(f"SELECT setval({sequence.name}, {used:d})")
-
     async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
-        return await read_definitions(self, self._session, schema, table)
-
-    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
-        return f"{count} {total}"
-
-    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        return await fetch_digests(self, schema, {name: _select_digest(columns[name]) for name in columns})
+        return await read_definitions(self._db, self._db.session, schema, table)
 
     async def _read_catalogue_rows(
         self, view: str, columns: str, schema: str | None, names: Sequence[str], *, key: str = "table_name"
@@ -239,7 +214,7 @@ class Duckdb(Database):
         """Read the rows of a catalogue view for several tables. Each call of a view costs as much as all its rows."""
         if not names:
             return {}
-        places = enumerate(self.locate_table(schema, name) for name in names)
+        places = enumerate(self._db.locate_table(schema, name) for name in names)
         given = ", ".join(f"({n}, {quote_text(owner or 'main')}, {quote_text(name)})" for n, (owner, name) in places)
         statement = (
             f"SELECT place, {columns} FROM (SELECT *, row_number() OVER () AS number FROM duckdb_{view}()) "
@@ -247,7 +222,7 @@ class Duckdb(Database):
             f"ON lower(schema_name) = lower(given_schema) AND lower({key}) = lower(given_name) "
             "WHERE database_name = current_database() ORDER BY number"
         )
-        rows = group_rows(await self.fetch_rows(statement))
+        rows = group_rows(await self._db.fetch_rows(statement))
         return {name: rows[index] for index, name in enumerate(names)}
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
@@ -273,7 +248,7 @@ class Duckdb(Database):
         constraints = await self._read_catalogue_rows("constraints", described, schema, existing)
         indexes = await self._read_catalogue_rows("indexes", "sql, is_unique", schema, existing)
         return {
-            name: await self._build_table_schema(self.quote_table(schema, name), constraints[name], indexes[name])
+            name: await self._build_table_schema(self._db.quote_table(schema, name), constraints[name], indexes[name])
             for name in existing
         }
 
@@ -301,11 +276,11 @@ class Duckdb(Database):
             with bind_parameters(db, f"SELECT * FROM {source} LIMIT 0", ()) as bound:
                 return [self._describe_column(name, native) for name, native, *_ in db.execute(*bound).description]
 
-        return await self._session.run(describe_result)
+        return await self._db.session.run(describe_result)
 
     def _describe_column(self, name: str, native: Any) -> Column:
         own = duckdb_types.from_native_type(native)
-        quoted = self.quote_name(name)
+        quoted = self._db.quote_name(name)
         plain = duckdb_types.to_native_type(own)
         kind = own.kind
         convert = None
@@ -331,113 +306,34 @@ class Duckdb(Database):
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         described = "column_name, NOT is_nullable, column_default IS NOT NULL OR is_generated, is_generated, false"
-        kinds = await self._read_catalogue("constraints", "constraint_type IN ('PRIMARY KEY', 'UNIQUE')", schema, name)
-        unique = sum(flag for (flag,) in (*kinds, *await self._read_catalogue("indexes", "is_unique", schema, name)))
-        triggers = await self._read_catalogue("triggers", "''", schema, name)
-        return WriteRules.from_rows(await self._read_catalogue("columns", described, schema, name), unique, triggers)
+        kinds = await self.read_view("constraints", "constraint_type IN ('PRIMARY KEY', 'UNIQUE')", schema, name)
+        unique = sum(flag for (flag,) in (*kinds, *await self.read_view("indexes", "is_unique", schema, name)))
+        triggers = await self.read_view("triggers", "''", schema, name)
+        return WriteRules.from_rows(await self.read_view("columns", described, schema, name), unique, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("referenced_table", "table_name") if incoming else ("table_name", "referenced_table")
-        return await self.fetch_rows(
+        return await self._db.fetch_rows(
             f"SELECT constraint_name, NULL, {other}, unnest(constraint_column_names), unnest(referenced_column_names) "
             "FROM duckdb_constraints() WHERE constraint_type = 'FOREIGN KEY' "
             f"AND {_OF_TABLE.replace('table_name', own)}",
-            *self.locate_table(schema, name),
+            *self._db.locate_table(schema, name),
         )
 
-    # ---- definitions
 
-    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
-        return duckdb_types.choose_column(field)
+class DuckdbReader(DatabaseReader[Duckdb]):
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- the contract's
+        return f"a snapshot would have kept other programs from writing to {self._db.label}"
 
-    async def share_definition(self, table: str) -> None:
-        """Do nothing: a transaction has the file for itself."""
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        return {"": digest_file_versions(self._db.settings.file, ".wal")}
 
-    async def _has_clause(self, schema: str | None, name: str, pattern: str) -> bool:
-        return _has_words(await self.read_table_version(schema, name) or "", pattern)
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
+        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
+        return f"{count} {total}"
 
-    async def _is_copyable(self, schema: str | None, name: str) -> bool:
-        """Check that `_create_copy` would lose nothing of a table but its indexes."""
-        for view, test in (("tables", "comment NOT NULL"), ("columns", "comment NOT NULL"), ("triggers", "true")):
-            if (True,) in await self._read_catalogue(view, test, schema, name):
-                return False
-        has_more = await self._has_clause(schema, name, "COLLATE|GENERATED ALWAYS|FOREIGN KEY|USING COMPRESSION")
-        return not (has_more or await self.read_foreign_keys(schema, name, incoming=True))
-
-    async def _create_copy(self, schema: str | None, name: str, copy: str, change: TableChange) -> None:
-        """Create an empty table with the columns, defaults, checks and unique keys of another, and with a change."""
-        table = await self.describe_table(schema, name)
-        assert table is not None
-        fields = {
-            name: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for name, old in table.columns.items()
-        }
-        fields |= {column.name: column for column in change.columns}
-        rows = await self._read_catalogue("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
-        parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]
-        constraints = await self._read_catalogue("constraints", "constraint_type, constraint_text", schema, name)
-        parts += [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
-        if key := table.key if change.key is None else change.key:
-            parts.append(f"PRIMARY KEY ({self.quote_columns(key)})")
-        await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} ({', '.join(parts)})")
-
-    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
-        async with self.transaction():
-            is_table = await self.read_table_version(schema, name) is not None
-            if unchecked or not is_table or await self._has_clause(schema, name, "GENERATED ALWAYS"):
-                return
-            await self._create_copy(schema, name, copy, TableChange(()))
-            for number, (sql,) in enumerate(await self._read_catalogue("indexes", "sql", schema, name)):
-                if head := _CREATE_UNIQUE.match(sql):
-                    index = f"{self.quote_name(f'{copy}_{number}')} ON {self.quote_table(schema, copy)}"
-                    await self.execute(f"CREATE UNIQUE INDEX {index} {sql[head.end() :]}")
-
-    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
-        """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
-        schema, name = self.locate_table(schema, name)
-        quoted = self.quote_table(schema, name)
-        copy = "_collect_altered"
-        if await self._is_copyable(schema, name):
-            await self._create_copy(schema, name, copy, change)
-            indexes = await self._read_catalogue("indexes", "sql", schema, name)
-            if not change.empty:
-                await self.execute(f"INSERT INTO {self.quote_table(schema, copy)} SELECT * FROM {quoted}")
-            await self._replace_table(schema, name, copy)
-            for (statement,) in indexes:
-                await self.execute(statement)
-            return
-        if change.key is not None and tuple(change.key) != table.key:
-            raise Permanent(f"{self.label}: DuckDB cannot change the primary key of table {name}", code="query")
-        for new in change.columns:
-            old = table.columns[new.name]
-            alter = f"ALTER TABLE {quoted} ALTER {self.quote_name(new.name)}"
-            if new.native and new.native != old.native:
-                await self.execute(f"{alter} TYPE {new.native[1]}{' USING NULL' * change.empty}")
-            if new.nullable != old.nullable:
-                await self.execute(f"{alter} {'DROP' if new.nullable else 'SET'} NOT NULL")
-
-    async def _replace_table(self, schema: str | None, name: str, new: str) -> None:
-        await self.execute(f"DROP TABLE IF EXISTS {self.quote_table(schema, name)}")
-        await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} RENAME TO {self.quote_name(name)}")
-
-    async def is_swappable(self, schema: str | None, name: str) -> bool:
-        is_plain = await self._is_copyable(schema, name) and not await self._has_clause(
-            schema, name, "DEFAULT|CHECK|UNIQUE"
-        )
-        return is_plain and not await self._read_catalogue("indexes", "1", schema, name)
-
-    async def wait_for_readers(self) -> bool:
-        return True
-
-    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
-        new_schema, new = self.locate_table(schema, new)
-        schema, name = self.locate_table(schema, name)
-        if new_schema != schema or await self._read_catalogue("indexes", "1", schema, new):
-            return False
-        await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} DROP COLUMN {self.quote_name(dropped_column)}")
-        await self._replace_table(schema, name, new)
-        return True
-
-    # ---- values
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
 
     def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
         return column
@@ -446,7 +342,7 @@ class Duckdb(Database):
         if column.kind == "integer" and type(value) is int:
             return PLACEHOLDER, value
         if column.kind in ("binary", "interval") or column.value_type.children:
-            return self.bind_encoded(column, self.encode_column(column, [value])[0])
+            return self._db.writer.bind_encoded(column, self._db.writer.encode_column(column, [value])[0])
         return f"CAST({PLACEHOLDER} AS {column.type})", str(value)
 
     def build_sort_key(self, column: Column) -> SortKey:
@@ -465,6 +361,124 @@ class Duckdb(Database):
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         digest = f"sha256(CAST([{', '.join(f'CAST({column.quoted} AS VARCHAR)' for column in columns)}] AS JSON))"
         return Column(name="", quoted=digest, select=digest, kind="text", type="VARCHAR")
+
+
+class DuckdbEditor(DatabaseEditor[Duckdb]):
+    async def create_schema(self, schema: str) -> None:
+        await self._db.execute(
+            f"CREATE SCHEMA IF NOT EXISTS {self._db.quote_name(self._db.session.file.catalog, schema)}"
+        )
+
+    async def ensure_schema(self, schema: str) -> None:
+        if schema != ALL_SCHEMAS:
+            await self.create_schema(schema)
+
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
+        return duckdb_types.choose_column(field)
+
+    async def share_definition(self, table: str) -> None:
+        """Do nothing: a transaction has the file for itself."""
+
+    async def _has_clause(self, schema: str | None, name: str, pattern: str) -> bool:
+        return _has_words(await self._db.catalog.read_table_version(schema, name) or "", pattern)
+
+    async def _is_copyable(self, schema: str | None, name: str) -> bool:
+        """Check that `_create_copy` would lose nothing of a table but its indexes."""
+        for view, test in (("tables", "comment NOT NULL"), ("columns", "comment NOT NULL"), ("triggers", "true")):
+            if (True,) in await self._db.catalog.read_view(view, test, schema, name):
+                return False
+        has_more = await self._has_clause(schema, name, "COLLATE|GENERATED ALWAYS|FOREIGN KEY|USING COMPRESSION")
+        return not (has_more or await self._db.catalog.read_foreign_keys(schema, name, incoming=True))
+
+    async def _create_copy(self, schema: str | None, name: str, copy: str, change: TableChange) -> None:
+        """Create an empty table with the columns, defaults, checks and unique keys of another, and with a change."""
+        table = await self._db.catalog.describe_table(schema, name)
+        assert table is not None
+        fields = {
+            name: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for name, old in table.columns.items()
+        }
+        fields |= {column.name: column for column in change.columns}
+        rows = await self._db.catalog.read_view("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
+        parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]
+        constraints = await self._db.catalog.read_view("constraints", "constraint_type, constraint_text", schema, name)
+        parts += [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
+        if key := table.key if change.key is None else change.key:
+            parts.append(f"PRIMARY KEY ({self._db.quote_columns(key)})")
+        await self._db.execute(f"CREATE TABLE {self._db.quote_table(schema, copy)} ({', '.join(parts)})")
+
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+        async with self._db.transaction():
+            is_table = await self._db.catalog.read_table_version(schema, name) is not None
+            if unchecked or not is_table or await self._has_clause(schema, name, "GENERATED ALWAYS"):
+                return
+            await self._create_copy(schema, name, copy, TableChange(()))
+            for number, (sql,) in enumerate(await self._db.catalog.read_view("indexes", "sql", schema, name)):
+                if head := _CREATE_UNIQUE.match(sql):
+                    index = f"{self._db.quote_name(f'{copy}_{number}')} ON {self._db.quote_table(schema, copy)}"
+                    await self._db.execute(f"CREATE UNIQUE INDEX {index} {sql[head.end() :]}")
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
+        schema, name = self._db.locate_table(schema, name)
+        quoted = self._db.quote_table(schema, name)
+        copy = "_collect_altered"
+        if await self._is_copyable(schema, name):
+            await self._create_copy(schema, name, copy, change)
+            indexes = await self._db.catalog.read_view("indexes", "sql", schema, name)
+            if not change.empty:
+                await self._db.execute(f"INSERT INTO {self._db.quote_table(schema, copy)} SELECT * FROM {quoted}")
+            await self._replace_table(schema, name, copy)
+            for (statement,) in indexes:
+                await self._db.execute(statement)
+            return
+        if change.key is not None and tuple(change.key) != table.key:
+            raise Permanent(f"{self._db.label}: DuckDB cannot change the primary key of table {name}", code="query")
+        for new in change.columns:
+            old = table.columns[new.name]
+            alter = f"ALTER TABLE {quoted} ALTER {self._db.quote_name(new.name)}"
+            if new.native and new.native != old.native:
+                await self._db.execute(f"{alter} TYPE {new.native[1]}{' USING NULL' * change.empty}")
+            if new.nullable != old.nullable:
+                await self._db.execute(f"{alter} {'DROP' if new.nullable else 'SET'} NOT NULL")
+
+    async def _replace_table(self, schema: str | None, name: str, new: str) -> None:
+        await self._db.execute(f"DROP TABLE IF EXISTS {self._db.quote_table(schema, name)}")
+        await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, new)} RENAME TO {self._db.quote_name(name)}")
+
+    async def is_swappable(self, schema: str | None, name: str) -> bool:
+        is_plain = await self._is_copyable(schema, name) and not await self._has_clause(
+            schema, name, "DEFAULT|CHECK|UNIQUE"
+        )
+        return is_plain and not await self._db.catalog.read_view("indexes", "1", schema, name)
+
+    async def wait_for_readers(self) -> bool:
+        return True
+
+    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
+        new_schema, new = self._db.locate_table(schema, new)
+        schema, name = self._db.locate_table(schema, name)
+        if new_schema != schema or await self._db.catalog.read_view("indexes", "1", schema, new):
+            return False
+        await self._db.execute(
+            f"ALTER TABLE {self._db.quote_table(schema, new)} DROP COLUMN {self._db.quote_name(dropped_column)}"
+        )
+        await self._replace_table(schema, name, new)
+        return True
+
+
+class DuckdbWriter(DatabaseWriter[Duckdb]):
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        """Draw two numbers, because the catalogue does not tell which of its sequences a default names."""
+        column = self._db.quote_name(sequence.column)
+        [[first, second]] = await self._db.fetch_rows(f"SELECT nextval({sequence.name}), nextval({sequence.name})")
+        extreme, reached = ("max", ">=") if second > first else ("min", "<=")
+        [[used]] = await self._db.fetch_rows(
+            f"SELECT {extreme}({column})::BIGINT FROM {table} WHERE {column} {reached} {first:d}"
+        )
+        if used is None:
+            await self._db.fetch_rows(f"SELECT setval({sequence.name}, {first:d}, false)")
+        else:
+            await self._db.fetch_rows(f"SELECT setval({sequence.name}, {used:d})")
 
     def can_store_special(self, target: Type, value: Any) -> bool:
         from plugins.duckdb import values as duckdb_values
@@ -493,7 +507,7 @@ class Duckdb(Database):
     async def delete_one_row(self, table: str, row: Sequence[tuple[Column, Any]]) -> bool:
         where = join_and(self._match_value(column, value) for column, value in row)
         statement = f"DELETE FROM {table} WHERE rowid = (SELECT min(rowid) FROM {table} WHERE {where.text})"
-        [[count]] = await self._session.execute(statement, where.values)
+        [[count]] = await self._db.session.execute(statement, where.values)
         if count > 1:
             raise Permanent(f"table {table} has no key, and its column rowid hides DuckDB's own", code="refused")
         return bool(count)
@@ -501,8 +515,8 @@ class Duckdb(Database):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        described = await self.describe_columns(
-            f"(SELECT {self.quote_columns(columns)} FROM {self.quote_table(schema, table)})"
+        described = await self._db.catalog.describe_columns(
+            f"(SELECT {self._db.quote_columns(columns)} FROM {self._db.quote_table(schema, table)})"
         )
         await self.insert_table(schema, table, described, _build_table(columns, described), on_conflict)
 
@@ -513,15 +527,15 @@ class Duckdb(Database):
         self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
     ) -> None:
         names = [column.name for column in columns]
-        listed = self.quote_columns(names)
+        listed = self._db.quote_columns(names)
         source = PLACEHOLDER
         if key := _CONFLICT_KEY.match(on_conflict):  # of several rows with one key, DuckDB would keep the first
             last = f"row_number() OVER (PARTITION BY {key[1]} ORDER BY _collect_row DESC) = 1"
             numbered = f"SELECT *, row_number() OVER () AS _collect_row FROM {source}"
             source = f"(SELECT * FROM ({numbered}) QUALIFY {last} ORDER BY _collect_row)"
-        into = self.build_insert_prefix(self.quote_table(schema, table), listed)
+        into = self.build_insert_prefix(self._db.quote_table(schema, table), listed)
         statement = f"{into} SELECT {listed} FROM {source} WHERE true {on_conflict}"
-        await self.execute(statement, ArrowParameter(rows.rename_columns(names)))
+        await self._db.execute(statement, ArrowParameter(rows.rename_columns(names)))
 
 
 def _has_words(definition: str, pattern: str) -> bool:

@@ -186,7 +186,7 @@ class SqlCatalog(Catalog):
         if path and not self._context.roots.resolve(path).exists():
             return ""
         async with self._connect() as db:
-            return await self._select_location(db) if await db.describe_table(None, "iceberg_tables") else ""
+            return await self._select_location(db) if await db.catalog.describe_table(None, "iceberg_tables") else ""
 
     async def _select_location(self, db: Database, lock: str = "") -> str:
         select = f"SELECT metadata_location FROM iceberg_tables WHERE {self._ROW}{lock}"  # noqa: S608 -- constants
@@ -197,10 +197,10 @@ class SqlCatalog(Catalog):
         async with self._connect("iceberg_tables") as db:
             for name, columns in _SQL_TABLES.items():
                 try:
-                    if not await db.describe_table(None, name):
+                    if not await db.catalog.describe_table(None, name):
                         await db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
                 except Permanent:
-                    if not await db.describe_table(None, name):  # else another stream was faster
+                    if not await db.catalog.describe_table(None, name):  # else another stream was faster
                         raise
 
     async def _swap_location(self, expected: str, location: str) -> bool:

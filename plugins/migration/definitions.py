@@ -62,7 +62,7 @@ _MYSQL = tuple(
 
 async def describe_structure(db: Database, exclude: Sequence[str]) -> list[str]:
     """Return a line for each column and object. The lines change with the schema, and not with the rows."""
-    definitions = await db.read_definitions(choose_schema(db), None)
+    definitions = await db.catalog.read_definitions(choose_schema(db), None)
     parts = [
         (table, f"column {table}.{column.name} {column.native[1] if column.native else ''}")
         for table, columns in definitions.columns.items()

@@ -204,7 +204,7 @@ class RecordTable:
         await self._access_table(f"DELETE FROM {self._quoted} WHERE name = 'cutover'")
 
     async def _write_row(self, name: str, content: str) -> None:
-        await self.db.upsert_row(self._quoted, {"name": name, "content": content}, ["name"])
+        await self.db.writer.upsert_row(self._quoted, {"name": name, "content": content}, ["name"])
 
     async def _read_row(self, name: str) -> str | None:
         rows = await self._access_table(f"SELECT content FROM {self._quoted} WHERE name = {PLACEHOLDER}", name)

@@ -119,7 +119,7 @@ async def validate_rules(db: Database, record: MigrationRecord) -> list[Finding]
         except Permanent as error:
             if error.code != "refused":
                 raise
-            reason = db.describe_refusal(error)
+            reason = db.writer.describe_refusal(error)
         if reason:
             subject = f"{rule.table}.{rule.name}"
             problems.append(Finding("obstacle", "orphans", subject, reason, "correct these rows"))
@@ -131,10 +131,10 @@ async def _rename_tables(db: Database, tables: Sequence[TablePair], *, for_load:
         schema, usual = locate_sink_table(db, table)
         loaded = locate_loaded_table(db, table)[1]
         old, new = (usual, loaded) if for_load else (loaded, usual)
-        if old != new and new not in await db.list_tables(schema):
-            await db.rename_table(schema, old, new)
+        if old != new and new not in await db.catalog.list_tables(schema):
+            await db.editor.rename_table(schema, old, new)
         pairs = [pair for pair in table.columns.items() if db.fold_case(pair[0]) != db.fold_case(pair[1])]
-        if not pairs or (described := await db.describe_table(schema, new)) is None:
+        if not pairs or (described := await db.catalog.describe_table(schema, new)) is None:
             continue
         for pair in pairs:
             before, after = reversed(pair) if for_load else pair
@@ -167,7 +167,7 @@ async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
         if tables.isdisjoint((table, parent)):
             continue
         quoted = db.quote_name(table)
-        _, text, *_ = (await db.fetch_definition("TABLE", quoted)).values()
+        _, text, *_ = (await db.catalog.fetch_definition("TABLE", quoted)).values()
         start = f"CONSTRAINT {db.quote_name(name)} FOREIGN KEY "
         clauses = [line.strip().removesuffix(",") for line in text.split("\n") if line.strip().startswith(start)]
         if len(clauses) != 1:
@@ -190,7 +190,7 @@ async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
 
 async def _build_orphan_query(db: Database, table: str, key: str) -> str:
     """MySQL validates a foreign key only by copying its table, so a query stands in for that."""
-    rows = [row for row in await db.read_foreign_keys(None, table, incoming=False) if row[0] == key]
+    rows = [row for row in await db.catalog.read_foreign_keys(None, table, incoming=False) if row[0] == key]
     parent = db.quote_table(rows[0][1], rows[0][2])
     pairs = [(f"child.{db.quote_name(row[3])}", f"parent.{db.quote_name(row[4])}") for row in rows]
     given = " AND ".join(f"{column} IS NOT NULL" for column, _ in pairs)

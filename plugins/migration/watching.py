@@ -210,6 +210,8 @@ class ChecksumWatch:
         self.checksums = {}
         for label, place in self._tables.items():
             self.checksums[label] = ""
-            if described := await db.describe_table(*place):
-                self.checksums[label] = await db.digest_table(db.quote_table(*place), [*described.columns.values()])
+            if described := await db.catalog.describe_table(*place):
+                self.checksums[label] = await db.reader.digest_table(
+                    db.quote_table(*place), [*described.columns.values()]
+                )
         return {label for label, checksum in self.checksums.items() if before.get(label) != checksum}

@@ -96,7 +96,7 @@ async def read_definition(db: Mysql, name: TableName, known: TableDefinition | N
 
 
 async def _read_create_table(db: Mysql, name: TableName) -> str:
-    _, text, *_ = (await db.fetch_definition("TABLE", db.quote_name(*name))).values()
+    _, text, *_ = (await db.catalog.fetch_definition("TABLE", db.quote_name(*name))).values()
     return re.sub(r" AUTO_INCREMENT=\d+", "", text)
 
 
@@ -159,7 +159,7 @@ async def _build_definition(db: Mysql, name: str, form: TableForm) -> TableDefin
         if own.declaration.startswith(("enum", "set"))
     }
     columns = {
-        own.name: db.build_column(own.name, own.declaration, own.collation, is_json=own.is_json)
+        own.name: db.catalog.build_column(own.name, own.declaration, own.collation, is_json=own.is_json)
         for own in form.columns
         if own.is_visible
     }

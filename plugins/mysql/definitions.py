@@ -11,7 +11,7 @@ from plugins.sql.database import PLACEHOLDER, Database, Row
 
 
 async def read_definitions(db: Database, schema: str | None, table: str | None, *, is_mariadb: bool) -> Definitions:
-    """See `Database.read_definitions`."""
+    """See `DatabaseCatalog.read_definitions`."""
 
     async def select_rows(columns: str, view: str, schema_column: str, table_column: str, rest: str) -> list[Row]:
         where = f"{schema_column} = coalesce({PLACEHOLDER}, DATABASE())"

@@ -34,6 +34,10 @@ from plugins.sql.database import (
     TIME_KINDS,
     ChangeCounter,
     Column,
+    DatabaseCatalog,
+    DatabaseEditor,
+    DatabaseReader,
+    DatabaseWriter,
     FetchRows,
     Row,
     RowPage,
@@ -89,7 +93,7 @@ MAX_INSERT_ROWS = 5000
 PACKET_HEADER = 16
 """Bytes of max_allowed_packet that are left for the protocol."""
 OVERFLOW_MARKER = 7_140_921
-"""An arbitrary number by which the overflow of `Mysql.build_upsert_clause` is recognised in the server's message."""
+"""An arbitrary number by which the overflow of `build_upsert_clause` is recognised in the server's message."""
 MAX_INT64 = INTEGER_RANGES["int64"][1]
 MAX_KEY_LENGTH = 3072
 """The most characters in a value of a key. No index holds more, and `_READ_SETTINGS` lets the server sort that many."""
@@ -275,13 +279,15 @@ class Mysql(ServerDatabase):
         self.connection: Any = None
         """The driver's connection, for reading the binary log."""
         self._transport: Any = None
-        self._mariadb = self._is_mysql_5 = False
-        self._max_packet = 0
+        self.is_mariadb = self.is_mysql_5 = False
+        self.max_packet = 0
         self._read_connection: Any = None
         """The driver's connection that has the settings `_READ_SETTINGS`."""
         self._has_snapshot = False
-        self._created: dict[TableName, Sequence[Row]] = {}
-        """When each table that the snapshot has read was created. It reveals a table that was swapped by RENAME."""
+        self.catalog: MysqlCatalog = MysqlCatalog(self)
+        self.reader = MysqlReader(self)
+        self.editor = MysqlEditor(self)
+        self.writer = MysqlWriter(self)
 
     async def connect(self) -> Self:
         from asyncmy.converters import conversions
@@ -304,27 +310,434 @@ class Mysql(ServerDatabase):
             self.connection = await _open_connection(arguments, self._settings)
         self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
         detect_dead_peer(self._transport)
-        self._mariadb = "MariaDB" in self.connection.server_version
-        self._is_mysql_5 = self.connection.server_version.startswith("5.")
-        exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
+        self.is_mariadb = "MariaDB" in self.connection.server_version
+        self.is_mysql_5 = self.connection.server_version.startswith("5.")
+        exact = "utf8mb4_nopad_bin" if self.is_mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
-        limit = f"max_statement_time = {timeout}" if self._mariadb else f"max_execution_time = {timeout * 1000:.0f}"
+        limit = f"max_statement_time = {timeout}" if self.is_mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
         await self.execute(f"SET time_zone = '+00:00', {_STRICT_MODE}, {limit}, {waits}")
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        [[self._max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
+        [[self.max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
         return self
 
     @property
-    def is_mariadb(self) -> bool:
-        return self._mariadb
-
-    def is_binary_json(self, field: Field) -> bool:
-        return field.native == (mysql_types.SYSTEM, "json") and not self._mariadb
+    def is_usable(self) -> bool:
+        """Whether a block that has failed can still send the statement that cleans up after it."""
+        return self._is_open() and not self._interrupted
 
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
+
+    async def execute(self, statement: str, *values: Any) -> None:
+        async with self.guard_call():
+            await self.connection.cursor().execute(self._interpolate_values(statement, values))
+
+    async def execute_definition(self, statement: str) -> None:
+        """Execute a text that comes from SHOW CREATE. The server refuses it if it reads more than one statement."""
+        await self._set_option(MULTI_STATEMENTS_OFF)
+        try:
+            await self.execute(statement)
+        finally:
+            if self.is_usable:
+                await self._set_option(MULTI_STATEMENTS_ON)
+
+    async def _set_option(self, option: bytes) -> None:
+        async with self.guard_call():
+            await self.connection._execute_command(COM_SET_OPTION, option)  # noqa: SLF001 -- the driver has no method
+            await self.connection.read_packet()
+
+    async def execute_script(self, script: str) -> bool:
+        async with self.guard_call():
+            cursor = self.connection.cursor()
+            await cursor.execute(script.rstrip())
+            while await cursor.nextset():  # the error of a later statement arrives with its result
+                pass
+            await cursor.execute("DO 0")  # the driver does not read the server's status from a result with rows
+        return not self.connection.get_transaction_status()
+
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        rows: list[Row] = []
+
+        def add_rows(fetched: Sequence[Row]) -> int:
+            rows.extend(fetched)
+            return sum(len(row[index] or "") for index in large_columns for row in fetched)
+
+        return RowPage(rows, await self.read_result(statement, values, add_rows, max_bytes))
+
+    async def read_result(
+        self, statement: str, values: Sequence[Any], add_rows: Callable[[Sequence[Row]], int], max_bytes: int
+    ) -> bool:
+        """Pass the rows to `add_rows`, which returns their size. Returns True if `max_bytes` has cut the result off."""
+        from asyncmy.cursors import SSCursor
+
+        size = 0
+        async with self.guard_call():
+            cursor = self.connection.cursor(SSCursor)
+            await cursor.execute(self._interpolate_values(statement, values))
+            while fetched := await cursor.fetchmany(FETCH_ROWS):
+                if (size := size + add_rows(fetched)) > max_bytes:
+                    break
+            else:
+                await cursor.close()
+                return False
+        if not self._has_snapshot:
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            await self.connect()
+        else:
+            await self._discard_result(cursor)
+        return True
+
+    async def _discard_result(self, cursor: Any) -> None:
+        """Stop a statement without losing the transaction."""
+        from asyncmy.errors import MySQLError
+
+        with contextlib.suppress(CollectError):  # then it only takes longer
+            await self._kill_query()
+        async with self.guard_call():
+            try:
+                while await cursor.fetchmany(FETCH_ROWS):
+                    pass
+            except MySQLError as error:
+                if _get_error_number(error) not in QUERY_KILLED:
+                    raise
+                self.connection._result.unbuffered_active = False  # noqa: SLF001 -- the driver would wait for more rows
+            with contextlib.suppress(MySQLError):  # if the statement had ended already, the next one may be hit
+                await self.connection.cursor().execute("DO 0")
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Lift the limit on the time of a statement, which would include the time that the sinks take."""
+        from asyncmy.cursors import SSCursor
+
+        limit = "max_statement_time" if self.is_mariadb else "max_execution_time"
+        wait = int(self._settings.timeout) + 1
+        [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
+        await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
+        async with self.guard_call():
+            cursor = self.connection.cursor(SSCursor)
+            await cursor.execute(self._interpolate_values(statement, values))
+
+        async def fetch(count: int) -> RowPage:
+            async with self.guard_call():
+                return RowPage(await cursor.fetchmany(count))
+
+        try:
+            yield fetch
+        except BaseException:
+            self._interrupted = True
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            raise
+        await self.execute(f"SET {limit} = {previous}, net_write_timeout = DEFAULT")
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        if read_only and self._read_connection is not self.connection:
+            await self.execute(_READ_SETTINGS)
+            self._read_connection = self.connection
+        # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
+        self._in_transaction = True
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+        self._began_read_only = read_only
+        await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
+            await self.execute("COMMIT" if commit else "ROLLBACK")
+            self._in_transaction = False
+            await self.execute("SET wait_timeout = DEFAULT")
+
+    async def begin_snapshot(self) -> None:
+        await self.execute(_READ_SETTINGS)
+        await self.renew_snapshot()
+        await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        self._in_transaction = self._has_snapshot = True
+        self._began_read_only = True
+        await self.execute("START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT")
+        await self.execute("SAVEPOINT collect_page")
+
+    async def renew_snapshot(self) -> None:
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+
+    async def release_page_locks(self) -> None:
+        try:
+            await self.execute("ROLLBACK TO SAVEPOINT collect_page")
+        except Permanent:  # an error has rolled the transaction back
+            self._abort_connection()
+            raise Retryable(f"{self.label}: has ended the transaction", code="unreachable") from None
+
+    def _take_connection(self, other: Self) -> None:
+        self.connection = other.connection
+        self._transport = other._transport
+        other.connection = None
+        other._transport = None
+        self.is_mariadb = other.is_mariadb
+        self.max_packet = other.max_packet
+        self.types = other.types
+        self._read_connection = other._read_connection
+        self.is_mysql_5 = other.is_mysql_5
+
+    def _is_open(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing() and self.connection.connected
+
+    async def _close_connection(self) -> None:
+        self._abort_connection()
+        if self._interrupted and self.connection is not None:
+            self._interrupted = False
+            with contextlib.suppress(CollectError, TimeoutError):
+                await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._settings.timeout))
+
+    def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
+        """Return the statement with its values as literals."""
+        first, *rest = statement.split(PLACEHOLDER)
+        literals = map(self.connection.escape, values)
+        return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
+
+    async def _kill_query(self) -> None:
+        """Stop a statement that was interrupted. The server would otherwise work on it to the end."""
+        other = Mysql(self._settings)
+        try:
+            await other.connect()
+            await other.execute(f"KILL QUERY {self.connection.thread_id()}")
+        finally:
+            other._abort_connection()
+
+    def _abort_connection(self) -> None:
+        if self._transport is not None:
+            with contextlib.suppress(AttributeError):  # a TLS transport that was closed
+                self._transport.abort()  # the driver's `close` would wait until its buffer is sent
+            self._transport = None
+            self.connection.close()
+
+    def _translate_error(self, error: BaseException) -> CollectError:
+        number = _get_error_number(error)
+        if number in (0, CANNOT_CONNECT):
+            return build_unreachable_error(self._settings, error.__cause__ or error)
+        if number == LOCK_TIMEOUT:
+            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
+            return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
+        if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
+            reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
+            return Permanent(f"{self.label}: {reason}", code="refused")
+        if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
+            return self._handle_read_only(str(error.args[-1]))
+        is_from_server = any(number in numbers for numbers in SERVER_ERRORS)
+        default = (Permanent, "query", "") if is_from_server else (Retryable, "unreachable", "")
+        return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, default))
+
+
+class MysqlCatalog(DatabaseCatalog[Mysql]):
+    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:
+        """A table that does not exist yet gets the default engine."""
+        engine_of_table = _TABLES.format(columns="engine") + _NAMED
+        statement = f"SELECT coalesce(({engine_of_table} LIMIT 1), @@default_storage_engine)"
+        [[engine]] = await self._db.fetch_rows(statement, schema, name)
+        if engine.lower() in SNAPSHOT_ENGINES:
+            return ""
+        remedy = f"ALTER TABLE {self._db.quote_table(schema, name)} ENGINE = InnoDB"
+        return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """The end of a UUID holds the server's hardware address, and a number that it draws when it starts."""
+        [[*server, database, ignores_case]] = await self._db.fetch_rows(
+            "SELECT @@hostname, @@port, @@datadir, RIGHT(UUID(), 17), DATABASE(), @@lower_case_table_names"
+        )
+        table = self._db.quote_table(schema or database, name)
+        return (*server, table.lower() if int(ignores_case) else table)
+
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        statement = (
+            "SELECT table_name, table_rows FROM information_schema.tables "
+            "WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') "
+            f"AND table_schema = coalesce({PLACEHOLDER}, DATABASE()) ORDER BY table_name"
+        )
+        rows = await self._db.fetch_rows(statement, schema)
+        return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:
+        statement = (
+            "SELECT table_name, data_length FROM information_schema.tables "
+            f"WHERE data_length > 0 AND table_schema = coalesce({PLACEHOLDER}, DATABASE())"
+        )
+        return {name: int(size) for name, size in await self._db.fetch_rows(statement, schema)}
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self._db, schema, table, is_mariadb=self._db.is_mariadb)
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        source = self._db.quote_table(schema, name)
+        try:
+            columns = {column.name: column for column in await self.describe_columns(source)}
+        except Permanent as error:
+            if _get_error_number(error.__cause__) == NO_TABLE:
+                return None
+            raise
+        shown = await self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
+        if invisible_key := await self._list_invisible_key(shown, columns):
+            listed = self._db.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
+            columns = {column.name: column for column in await self._describe_result(listed, source)}
+        for column, declared, collation, _, _, default, *_ in shown:
+            if column in columns:
+                members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
+                declaration = f"{declared} COLLATE {collation}" if collation else declared
+                columns[column] = _declare_column(columns[column], declaration, members=members)
+                if not columns[column].nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
+                    # other systems store a zero date as null
+                    nullable = msgspec.structs.replace(columns[column].field, nullable=True)
+                    fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
+                    columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
+        for column in columns.keys() & await self._list_json_columns(schema, name):
+            columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
+        indexes, prefix_indexes = _parse_indexes(await self._db.fetch_rows(f"SHOW INDEX FROM {source}"))
+        primary = indexes.pop("PRIMARY", None)
+        return TableSchema(
+            columns=columns,
+            key=primary.columns if primary else (),
+            indexes=[*filter(None, [primary]), *indexes.values()],
+            prefix_indexes=[*prefix_indexes.values()],
+            has_hidden_columns=len(shown) > len(columns),
+        )
+
+    async def _list_invisible_key(self, shown: Sequence[Row], visible: Container[str]) -> list[str]:
+        """List the columns of the key that SELECT * leaves out. `shown`: the rows of SHOW FULL COLUMNS.
+
+        A sink ignores the key that its own server adds to the tables that it creates without one.
+        """
+        names = [name for name, _, _, _, key, *_ in shown if key == "PRI" and name not in visible]
+        is_generated = names == [GENERATED_KEY] and self._db.settings.target and not self._db.is_mariadb
+        return [] if is_generated and await self._db.fetch_rows(_GENERATES_KEYS) else names
+
+    async def fetch_definition(self, kind: str, quoted: str) -> dict[str, Any]:
+        """Return the row of SHOW CREATE, by the names of its columns. `kind`: such as TABLE.
+
+        MariaDB puts a binary default into the text as it is. If that is not UTF-8, it becomes a hexadecimal literal.
+        """
+        async with self._db.guard_call():
+            connection = self._db.connection
+            connection._use_unicode = False  # noqa: SLF001 -- the driver has this option only for a whole connection
+            try:
+                cursor = connection.cursor()
+                await cursor.execute(f"SHOW CREATE {kind} {quoted}")
+            finally:
+                connection._use_unicode = True  # noqa: SLF001
+            row = map(_decode_definition, await cursor.fetchone())
+            return dict(zip((column[0] for column in cursor.description), row, strict=True))
+
+    async def show_create(self, kind: str, name: str) -> dict[str, Any]:
+        """Do what `fetch_definition` does, but in a spelling that does not depend on the server's settings."""
+        await self._db.execute("SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1")
+        try:
+            return await self.fetch_definition(kind, self._db.quote_name(name))
+        finally:
+            if self._db.is_usable:
+                await self._db.execute("SET sql_mode = @collect_mode")
+
+    async def list_sequences(self) -> list[str]:
+        """List the sequences of the database. Only MariaDB has any."""
+        statement = _TABLES.format(columns="table_name") + " AND table_type = 'SEQUENCE' ORDER BY 1"
+        return [name for (name,) in await self._db.fetch_rows(statement, None)]
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        try:
+            _, definition, *_ = (await self.fetch_definition("TABLE", self._db.quote_table(schema, name))).values()
+        except Permanent as error:
+            if error.code not in ("source-missing", "permission"):
+                raise
+            return None
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        return await self._describe_result("*", source)
+
+    async def _describe_result(self, selected: str, source: str) -> Sequence[Column]:
+        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
+        async with self._db.guard_call():
+            prepared = await self._db.connection.prepare(f"SELECT {selected} FROM {source} LIMIT 0")
+            result = await prepared.execute(())
+            await prepared.close()
+        return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
+
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        source = self._db.quote_table(schema, name)
+        columns = [
+            (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
+            for column, _, null, _, default, extra in await self._db.fetch_rows(f"SHOW COLUMNS FROM {source}")
+        ]
+        unique = {row[2] for row in await self._db.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
+        return WriteRules.from_rows(columns, len(unique), await self._db.fetch_rows(_TRIGGERS, schema, name))
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("referenced_", "") if incoming else ("", "referenced_")
+        return await self._db.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        return await self._db.fetch_rows(
+            _ALL_TRIGGERS.format("trigger_name, coalesce(action_statement, '')"), schema, name
+        )
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
+        rows = await self._db.fetch_rows(_SEQUENCES, schema, name) if self._db.is_mariadb else ()
+        return [
+            TableSequence(column, match[1]) for column, default in rows if (match := _NEXT_VALUE.fullmatch(default))
+        ]
+
+    def _describe_column(self, field: Any) -> Column:
+        code = field.type_code
+        quoted = self._db.quote_name(field.name)
+        scale = field.scale
+        if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+            signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
+            kind, convert = describe_decimal(field.length - signs, scale)
+        elif code in _KINDS:
+            kind, convert = _KINDS[code]
+        else:
+            kind, convert = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
+        return Column(
+            name=field.name,
+            quoted=quoted,
+            select=f"({quoted} + 0e0)" if code == FieldType.FLOAT else quoted,  # its own text has six digits only
+            kind=kind,
+            is_large=code in _LARGE_TYPES,
+            max_length=_get_max_length(field),
+            type=FIXED_BINARY if code == FieldType.STRING and field.charsetnr == BINARY_CHARSET else "",
+            nullable=not field.flags & FieldFlag.NOT_NULL,
+            key_type=_get_key_type(field),
+            to_json=convert,
+        )
+
+    def build_column(self, name: str, declared: str, collation: str, *, is_json: bool) -> Column:
+        """Describe a column that may no longer exist, as far as decoding its values needs it."""
+        type_name = mysql_types.find_type_name(declared)
+        code = _TYPE_CODES.get(type_name, FieldType.BLOB)
+        digits, scale, *_ = (*map(int, re.findall(r"\d+", declared)), 0, 0)
+        flags = FieldFlag.UNSIGNED | {"enum": FieldFlag.ENUM, "set": FieldFlag.SET}.get(type_name, 0)
+        is_text = collation not in ("", "binary") or type_name in ("uuid", "inet4", "inet6")
+        field = _ResultField(name, code, digits + (scale > 0), scale, flags, 0 if is_text else BINARY_CHARSET)
+        column = _declare_column(
+            self._describe_column(field), f"{declared} COLLATE {collation}" if collation else declared
+        )
+        return _declare_column(column, "json", kind="json", to_json=from_json) if is_json else column
+
+    async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
+        """List the JSON columns of MariaDB, which stores them as text with a check."""
+        if not self._db.is_mariadb:
+            return []
+        statement = (
+            "SELECT constraint_name FROM information_schema.check_constraints "
+            f"WHERE constraint_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} "
+            "AND level = 'Column' AND check_clause LIKE 'json_valid(%'"
+        )
+        return [column for (column,) in await self._db.fetch_rows(statement, schema, table)]
+
+
+class MysqlReader(DatabaseReader[Mysql]):
+    def __init__(self, db: Mysql) -> None:
+        super().__init__(db)
+        self._created: dict[TableName, Sequence[Row]] = {}
+        """When each table that the snapshot has read was created. It reveals a table that was swapped by RENAME."""
 
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         if column.kind.startswith("decimal"):
@@ -375,44 +788,6 @@ class Mysql(ServerDatabase):
         digest = f"sha2(concat_ws(',', {parts}), 224)"
         return Column(name="", quoted=digest, select=digest, kind="text")
 
-    async def execute(self, statement: str, *values: Any) -> None:
-        async with self.guard_call():
-            await self.connection.cursor().execute(self._interpolate_values(statement, values))
-
-    async def execute_definition(self, statement: str) -> None:
-        """Execute a text that comes from SHOW CREATE. The server refuses it if it reads more than one statement."""
-        await self._set_option(MULTI_STATEMENTS_OFF)
-        try:
-            await self.execute(statement)
-        finally:
-            if self._is_open() and not self._interrupted:
-                await self._set_option(MULTI_STATEMENTS_ON)
-
-    async def _set_option(self, option: bytes) -> None:
-        async with self.guard_call():
-            await self.connection._execute_command(COM_SET_OPTION, option)  # noqa: SLF001 -- the driver has no method
-            await self.connection.read_packet()
-
-    async def execute_script(self, script: str) -> bool:
-        async with self.guard_call():
-            cursor = self.connection.cursor()
-            await cursor.execute(script.rstrip())
-            while await cursor.nextset():  # the error of a later statement arrives with its result
-                pass
-            await cursor.execute("DO 0")  # the driver does not read the server's status from a result with rows
-        return not self.connection.get_transaction_status()
-
-    async def fetch_page(
-        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
-    ) -> RowPage:
-        rows: list[Row] = []
-
-        def add_rows(fetched: Sequence[Row]) -> int:
-            rows.extend(fetched)
-            return sum(len(row[index] or "") for index in large_columns for row in fetched)
-
-        return RowPage(rows, await self._read_result(statement, values, add_rows, max_bytes))
-
     async def copy_page(
         self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
     ) -> RowPage | None:
@@ -421,96 +796,15 @@ class Mysql(ServerDatabase):
         if not all(kinds):
             return None
         packer = RowPacker(kinds)
-        truncated = await self._read_result(statement, values, packer.add_rows, max_bytes)
+        truncated = await self._db.read_result(statement, values, packer.add_rows, max_bytes)
         return RowPage(packer.join_rows(), truncated)
-
-    async def _read_result(
-        self, statement: str, values: Sequence[Any], add_rows: Callable[[Sequence[Row]], int], max_bytes: int
-    ) -> bool:
-        """Pass the rows to `add_rows`, which returns their size. Returns True if `max_bytes` has cut the result off."""
-        from asyncmy.cursors import SSCursor
-
-        size = 0
-        async with self.guard_call():
-            cursor = self.connection.cursor(SSCursor)
-            await cursor.execute(self._interpolate_values(statement, values))
-            while fetched := await cursor.fetchmany(FETCH_ROWS):
-                if (size := size + add_rows(fetched)) > max_bytes:
-                    break
-            else:
-                await cursor.close()
-                return False
-        if not self._has_snapshot:
-            self._abort_connection()  # otherwise the driver reads on to the end of the result
-            await self.connect()
-        else:
-            await self._discard_result(cursor)
-        return True
-
-    async def _discard_result(self, cursor: Any) -> None:
-        """Stop a statement without losing the transaction."""
-        from asyncmy.errors import MySQLError
-
-        with contextlib.suppress(CollectError):  # then it only takes longer
-            await self._kill_query()
-        async with self.guard_call():
-            try:
-                while await cursor.fetchmany(FETCH_ROWS):
-                    pass
-            except MySQLError as error:
-                if _get_error_number(error) not in QUERY_KILLED:
-                    raise
-                self.connection._result.unbuffered_active = False  # noqa: SLF001 -- the driver would wait for more rows
-            with contextlib.suppress(MySQLError):  # if the statement had ended already, the next one may be hit
-                await self.connection.cursor().execute("DO 0")
-
-    @contextlib.asynccontextmanager
-    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
-        """Lift the limit on the time of a statement, which would include the time that the sinks take."""
-        from asyncmy.cursors import SSCursor
-
-        limit = "max_statement_time" if self._mariadb else "max_execution_time"
-        wait = int(self._settings.timeout) + 1
-        [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
-        await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
-        async with self.guard_call():
-            cursor = self.connection.cursor(SSCursor)
-            await cursor.execute(self._interpolate_values(statement, values))
-
-        async def fetch(count: int) -> RowPage:
-            async with self.guard_call():
-                return RowPage(await cursor.fetchmany(count))
-
-        try:
-            yield fetch
-        except BaseException:
-            self._interrupted = True
-            self._abort_connection()  # otherwise the driver reads on to the end of the result
-            raise
-        await self.execute(f"SET {limit} = {previous}, net_write_timeout = DEFAULT")
-
-    async def begin_transaction(self, *, read_only: bool) -> None:
-        if read_only and self._read_connection is not self.connection:
-            await self.execute(_READ_SETTINGS)
-            self._read_connection = self.connection
-        # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
-        self._in_transaction = True
-        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
-        self._began_read_only = read_only
-        await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
-
-    async def end_transaction(self, *, commit: bool) -> None:
-        if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
-            await self.execute("COMMIT" if commit else "ROLLBACK")
-            self._in_transaction = False
-            await self.execute("SET wait_timeout = DEFAULT")
 
     async def explain_missing_snapshot(self, table: TableName | None) -> str:
         """The tables behind a view or a query are not known, so all tables of the database count."""
         schema, name = table or (None, "")
-        engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine") + _NAMED, schema, name)
+        engines = await self._db.fetch_rows(_TABLES.format(columns="table_name, engine") + _NAMED, schema, name)
         if not engines or engines[0][1] is None:
-            engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine"), schema)
+            engines = await self._db.fetch_rows(_TABLES.format(columns="table_name, engine"), schema)
         for other, engine in engines:
             if engine is not None and engine.lower() not in SNAPSHOT_ENGINES:
                 return f"{other} has the engine {engine}, which has no snapshots; use InnoDB"
@@ -519,36 +813,6 @@ class Mysql(ServerDatabase):
     async def explain_hidden_transactions(self) -> str:
         return "the server does not show which rows open transactions have written"
 
-    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:
-        """A table that does not exist yet gets the default engine."""
-        engine_of_table = _TABLES.format(columns="engine") + _NAMED
-        statement = f"SELECT coalesce(({engine_of_table} LIMIT 1), @@default_storage_engine)"
-        [[engine]] = await self.fetch_rows(statement, schema, name)
-        if engine.lower() in SNAPSHOT_ENGINES:
-            return ""
-        remedy = f"ALTER TABLE {self.quote_table(schema, name)} ENGINE = InnoDB"
-        return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
-
-    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
-        """The end of a UUID holds the server's hardware address, and a number that it draws when it starts."""
-        [[*server, database, ignores_case]] = await self.fetch_rows(
-            "SELECT @@hostname, @@port, @@datadir, RIGHT(UUID(), 17), DATABASE(), @@lower_case_table_names"
-        )
-        table = self.quote_table(schema or database, name)
-        return (*server, table.lower() if int(ignores_case) else table)
-
-    async def begin_snapshot(self) -> None:
-        await self.execute(_READ_SETTINGS)
-        await self.renew_snapshot()
-        await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        self._in_transaction = self._has_snapshot = True
-        self._began_read_only = True
-        await self.execute("START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT")
-        await self.execute("SAVEPOINT collect_page")
-
-    async def renew_snapshot(self) -> None:
-        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
-
     @contextlib.asynccontextmanager
     async def guard_snapshot_page(self, table: TableName | None) -> AsyncIterator[None]:
         """Release the metadata locks after each page, as mysqldump does after each table."""
@@ -556,7 +820,7 @@ class Mysql(ServerDatabase):
         try:
             yield
             if table is not None:
-                created = await self.fetch_rows(_TABLES.format(columns="create_time") + _NAMED, *table)
+                created = await self._db.fetch_rows(_TABLES.format(columns="create_time") + _NAMED, *table)
                 if self._created.setdefault(table, created) != created:
                     raise changed
         except CollectError as error:
@@ -564,183 +828,49 @@ class Mysql(ServerDatabase):
                 raise changed from None
             raise
         finally:
-            if self._is_open() and not self._interrupted:
-                await self._release_page_locks()
+            if self._db.is_usable:
+                await self._db.release_page_locks()
 
     @property
     def keeps_snapshot_locks(self) -> bool:
-        return self._mariadb
+        return self._db.is_mariadb
 
     async def is_lock_awaited(self, sources: Sequence[str]) -> bool:
         """A new reader has to queue behind such a session. Unlike the process list, this needs no privilege."""
         reads = " UNION ALL ".join(f"(SELECT 1 FROM {source} LIMIT 0)" for source in sources)
         try:
-            async with self.transaction(read_only=True):
-                await self.fetch_rows(f"SET STATEMENT lock_wait_timeout = 0 FOR {reads}")
+            async with self._db.transaction(read_only=True):
+                await self._db.fetch_rows(f"SET STATEMENT lock_wait_timeout = 0 FOR {reads}")
         except Retryable as error:
             return error.code == "busy"
         return False
 
-    async def _release_page_locks(self) -> None:
-        try:
-            await self.execute("ROLLBACK TO SAVEPOINT collect_page")
-        except Permanent:  # an error has rolled the transaction back
-            self._abort_connection()
-            raise Retryable(f"{self.label}: has ended the transaction", code="unreachable") from None
-
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
         """Only MyISAM has a reliable time of the last change. It is in seconds, so a recent one proves nothing."""
-        if not (self._mariadb or self._is_mysql_5):
+        if not (self._db.is_mariadb or self._db.is_mysql_5):
             try:
-                await self.execute("SET information_schema_stats_expiry = 0")
+                await self._db.execute("SET information_schema_stats_expiry = 0")
             except Permanent:  # not every compatible server has it
                 return {}
         settled = " AND engine = 'MyISAM' AND update_time < now() - INTERVAL 1 SECOND"
         statement = _TABLES.format(columns="table_name, concat(update_time)") + settled
-        rows = await (self.fetch_rows(statement + _NAMED, schema, name) if name else self.fetch_rows(statement, schema))
+        rows = await (
+            self._db.fetch_rows(statement + _NAMED, schema, name) if name else self._db.fetch_rows(statement, schema)
+        )
         return dict(map(tuple, rows))
-
-    def _take_connection(self, other: Self) -> None:
-        self.connection = other.connection
-        self._transport = other._transport
-        other.connection = None
-        other._transport = None
-        self._mariadb = other._mariadb
-        self._max_packet = other._max_packet
-        self.types = other.types
-        self._read_connection = other._read_connection
-        self._is_mysql_5 = other._is_mysql_5
-
-    def _is_open(self) -> bool:
-        return self._transport is not None and not self._transport.is_closing() and self.connection.connected
-
-    async def _close_connection(self) -> None:
-        self._abort_connection()
-        if self._interrupted and self.connection is not None:
-            self._interrupted = False
-            with contextlib.suppress(CollectError, TimeoutError):
-                await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._settings.timeout))
-
-    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
-        statement = (
-            "SELECT table_name, table_rows FROM information_schema.tables "
-            "WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') "
-            f"AND table_schema = coalesce({PLACEHOLDER}, DATABASE()) ORDER BY table_name"
-        )
-        rows = await self.fetch_rows(statement, schema)
-        return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
-
-    async def measure_tables(self, schema: str | None) -> dict[str, int]:
-        statement = (
-            "SELECT table_name, data_length FROM information_schema.tables "
-            f"WHERE data_length > 0 AND table_schema = coalesce({PLACEHOLDER}, DATABASE())"
-        )
-        return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
-
-    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
-        return await read_definitions(self, schema, table, is_mariadb=self._mariadb)
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
         row = f"CRC32(CONCAT_WS(',', {values}))"
-        [[count, total]] = await self.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
+        [[count, total]] = await self._db.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
         return f"{count} {total}"
 
-    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        source = self.quote_table(schema, name)
-        try:
-            columns = {column.name: column for column in await self.describe_columns(source)}
-        except Permanent as error:
-            if _get_error_number(error.__cause__) == NO_TABLE:
-                return None
-            raise
-        shown = await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
-        if invisible_key := await self._list_invisible_key(shown, columns):
-            listed = self.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
-            columns = {column.name: column for column in await self._describe_result(listed, source)}
-        for column, declared, collation, _, _, default, *_ in shown:
-            if column in columns:
-                members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
-                declaration = f"{declared} COLLATE {collation}" if collation else declared
-                columns[column] = _declare_column(columns[column], declaration, members=members)
-                if not columns[column].nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
-                    # other systems store a zero date as null
-                    nullable = msgspec.structs.replace(columns[column].field, nullable=True)
-                    fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
-                    columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
-        for column in columns.keys() & await self._list_json_columns(schema, name):
-            columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
-        indexes, prefix_indexes = _parse_indexes(await self.fetch_rows(f"SHOW INDEX FROM {source}"))
-        primary = indexes.pop("PRIMARY", None)
-        return TableSchema(
-            columns=columns,
-            key=primary.columns if primary else (),
-            indexes=[*filter(None, [primary]), *indexes.values()],
-            prefix_indexes=[*prefix_indexes.values()],
-            has_hidden_columns=len(shown) > len(columns),
-        )
 
+class MysqlEditor(DatabaseEditor[Mysql]):
     async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
-        await self.execute(f"RENAME TABLE {self.quote_table(schema, name)} TO {self.quote_table(schema, new_name)}")
-
-    async def _list_invisible_key(self, shown: Sequence[Row], visible: Container[str]) -> list[str]:
-        """List the columns of the key that SELECT * leaves out. `shown`: the rows of SHOW FULL COLUMNS.
-
-        A sink ignores the key that its own server adds to the tables that it creates without one.
-        """
-        names = [name for name, _, _, _, key, *_ in shown if key == "PRI" and name not in visible]
-        is_generated = names == [GENERATED_KEY] and self._settings.target and not self._mariadb
-        return [] if is_generated and await self.fetch_rows(_GENERATES_KEYS) else names
-
-    async def fetch_definition(self, kind: str, quoted: str) -> dict[str, Any]:
-        """Return the row of SHOW CREATE, by the names of its columns. `kind`: such as TABLE.
-
-        MariaDB puts a binary default into the text as it is. If that is not UTF-8, it becomes a hexadecimal literal.
-        """
-        async with self.guard_call():
-            connection = self.connection
-            connection._use_unicode = False  # noqa: SLF001 -- the driver has this option only for a whole connection
-            try:
-                cursor = connection.cursor()
-                await cursor.execute(f"SHOW CREATE {kind} {quoted}")
-            finally:
-                connection._use_unicode = True  # noqa: SLF001
-            row = map(_decode_definition, await cursor.fetchone())
-            return dict(zip((column[0] for column in cursor.description), row, strict=True))
-
-    async def show_create(self, kind: str, name: str) -> dict[str, Any]:
-        """Do what `fetch_definition` does, but in a spelling that does not depend on the server's settings."""
-        await self.execute("SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1")
-        try:
-            return await self.fetch_definition(kind, self.quote_name(name))
-        finally:
-            if self._is_open() and not self._interrupted:
-                await self.execute("SET sql_mode = @collect_mode")
-
-    async def list_sequences(self) -> list[str]:
-        """List the sequences of the database. Only MariaDB has any."""
-        statement = _TABLES.format(columns="table_name") + " AND table_type = 'SEQUENCE' ORDER BY 1"
-        return [name for (name,) in await self.fetch_rows(statement, None)]
-
-    async def read_table_version(self, schema: str | None, name: str) -> str | None:
-        try:
-            _, definition, *_ = (await self.fetch_definition("TABLE", self.quote_table(schema, name))).values()
-        except Permanent as error:
-            if error.code not in ("source-missing", "permission"):
-                raise
-            return None
-        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
-
-    async def describe_columns(self, source: str) -> Sequence[Column]:
-        return await self._describe_result("*", source)
-
-    async def _describe_result(self, selected: str, source: str) -> Sequence[Column]:
-        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
-        async with self.guard_call():
-            prepared = await self.connection.prepare(f"SELECT {selected} FROM {source} LIMIT 0")
-            result = await prepared.execute(())
-            await prepared.close()
-        return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
+        await self._db.execute(
+            f"RENAME TABLE {self._db.quote_table(schema, name)} TO {self._db.quote_table(schema, new_name)}"
+        )
 
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
         column = mysql_types.choose_column(field)
@@ -756,18 +886,18 @@ class Mysql(ServerDatabase):
 
     def _get_exact_collation(self) -> str:
         """Return a collation under which case, accents and trailing spaces count. MySQL 5 has none for the spaces."""
-        if self._mariadb:
+        if self._db.is_mariadb:
             return "utf8mb4_nopad_bin"
-        return "utf8mb4_bin" if self._is_mysql_5 else "utf8mb4_0900_bin"
+        return "utf8mb4_bin" if self._db.is_mysql_5 else "utf8mb4_0900_bin"
 
     def restrict_declaration(self, declaration: str) -> str | None:
         return re.sub(r" COLLATE \w+$", "", declaration)
 
     async def resolve_declaration(self, declaration: str) -> str | None:
         plain, _, collation = declaration.rpartition(" COLLATE ")
-        if plain and not await self.fetch_rows(_COLLATION_EXISTS, collation):
+        if plain and not await self._db.fetch_rows(_COLLATION_EXISTS, collation):
             return plain
-        return None if declaration in _MARIADB_TYPES and not self._mariadb else declaration
+        return None if declaration in _MARIADB_TYPES and not self._db.is_mariadb else declaration
 
     def is_declared_as(self, column: Column, field: Field) -> bool:
         """The catalogue adds the collation of the table. That of MariaDB also adds the display width of an integer."""
@@ -787,77 +917,63 @@ class Mysql(ServerDatabase):
         actions = [f"MODIFY {self.format_column(column)}" for column in change.columns]
         if change.key is not None:
             actions = ["DROP PRIMARY KEY"] * bool(table.key) + actions
-            actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
-        await self.execute(f"ALTER TABLE {self.quote_table(schema, name)} {', '.join(actions)}")
+            actions += [f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})"] if change.key else []
+        await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, name)} {', '.join(actions)}")
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:
         """Take a named lock, because ALTER TABLE ends a transaction. That only keeps the connection out of the pool."""
         name = (
-            "collect_" + hashlib.blake2b(f"{self._settings.url.database} {table}".encode(), digest_size=16).hexdigest()
+            "collect_"
+            + hashlib.blake2b(f"{self._db.settings.url.database} {table}".encode(), digest_size=16).hexdigest()
         )
-        async with self.transaction():
-            [[locked]] = await self.fetch_rows(f"SELECT GET_LOCK({PLACEHOLDER}, {self._lock_wait})", name)
+        async with self._db.transaction():
+            [[locked]] = await self._db.fetch_rows(f"SELECT GET_LOCK({PLACEHOLDER}, {self._db.lock_wait})", name)
             if not locked:
-                raise build_lock_wait_error(f"{self.label}: another shard is changing the table {table}")
+                raise build_lock_wait_error(f"{self._db.label}: another shard is changing the table {table}")
             try:
                 yield
             finally:
-                if self._is_open() and not self._interrupted:
-                    await self.execute(f"DO RELEASE_LOCK({PLACEHOLDER})", name)
+                if self._db.is_usable:
+                    await self._db.execute(f"DO RELEASE_LOCK({PLACEHOLDER})", name)
 
     async def share_definition(self, table: str) -> None:
         """Take the lock of a writer at once. Asking for it later would deadlock with an ALTER TABLE that waits."""
-        await self.execute(f"SELECT 1 FROM {table} LIMIT 0 FOR UPDATE")
+        await self._db.execute(f"SELECT 1 FROM {table} LIMIT 0 FOR UPDATE")
+
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+        if not unchecked and await self._db.fetch_rows(_IS_ORDINARY, schema, name):
+            await self._db.execute(
+                f"CREATE TABLE {self._db.quote_table(schema, copy)} LIKE {self._db.quote_table(schema, name)}"
+            )
+
+
+class MysqlWriter(DatabaseWriter[Mysql]):
+    def is_binary_json(self, field: Field) -> bool:
+        return field.native == (mysql_types.SYSTEM, "json") and not self._db.is_mariadb
 
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
         """Make the first assignment fail, with an overflow, unless the row has exactly the same key.
 
         MySQL updates the row that has the same value in any unique index, and compares text by its collation.
         """
-        keys = [*map(self.quote_name, key)]
+        keys = [*map(self._db.quote_name, key)]
         same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)
         guard = f"{keys[0]} = IF(~{OVERFLOW_MARKER} + IF({same}, 0, {OVERFLOW_MARKER} + 1), {keys[0]}, NULL)"
-        names = [self.quote_name(name) for name in columns if name not in key]
+        names = [self._db.quote_name(name) for name in columns if name not in key]
         return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
     def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
         assignments = ", ".join(f"{table}.{column} = {value}" for column, value in values.items())
         return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"
 
-    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self.quote_table(schema, name)
-        columns = [
-            (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
-            for column, _, null, _, default, extra in await self.fetch_rows(f"SHOW COLUMNS FROM {source}")
-        ]
-        unique = {row[2] for row in await self.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
-        return WriteRules.from_rows(columns, len(unique), await self.fetch_rows(_TRIGGERS, schema, name))
-
-    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
-        own, other = ("referenced_", "") if incoming else ("", "referenced_")
-        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
-
-    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
-        if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
-            await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
-
-    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
-        return await self.fetch_rows(_ALL_TRIGGERS.format("trigger_name, coalesce(action_statement, '')"), schema, name)
-
-    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
-        rows = await self.fetch_rows(_SEQUENCES, schema, name) if self._mariadb else ()
-        return [
-            TableSequence(column, match[1]) for column, default in rows if (match := _NEXT_VALUE.fullmatch(default))
-        ]
-
     async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
         """SETVAL takes only a literal, and ignores one that would move the sequence back."""
-        [[increment]] = await self.fetch_rows(f"SELECT increment FROM {sequence.name}")
-        extreme = f"{'min' if increment < 0 else 'max'}({self.quote_name(sequence.column)})"
-        [[used]] = await self.fetch_rows(f"SELECT CAST({extreme} AS SIGNED) FROM {table}")
+        [[increment]] = await self._db.fetch_rows(f"SELECT increment FROM {sequence.name}")
+        extreme = f"{'min' if increment < 0 else 'max'}({self._db.quote_name(sequence.column)})"
+        [[used]] = await self._db.fetch_rows(f"SELECT CAST({extreme} AS SIGNED) FROM {table}")
         if used is not None:
-            await self.execute(f"DO SETVAL({sequence.name}, {used:d})")
+            await self._db.execute(f"DO SETVAL({sequence.name}, {used:d})")
 
     async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
         """Let no foreign key cascade. The catalogue hides those of tables that the user may not read."""
@@ -866,18 +982,18 @@ class Mysql(ServerDatabase):
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
-        await self.execute("SET foreign_key_checks = 0")
+        await self._db.execute("SET foreign_key_checks = 0")
         try:
             yield True
         finally:
-            if not self._interrupted:
-                await self.execute("SET foreign_key_checks = DEFAULT")
+            if self._db.is_usable:
+                await self._db.execute("SET foreign_key_checks = DEFAULT")
 
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        target = self.quote_table(schema, table)
-        listed = self.quote_columns(columns)
+        target = self._db.quote_table(schema, table)
+        listed = self._db.quote_columns(columns)
         for start in range(0, len(next(iter(columns.values()))), MAX_INSERT_ROWS):
             chunk = [column[start : start + MAX_INSERT_ROWS] for column in columns.values()]
             await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
@@ -886,21 +1002,21 @@ class Mysql(ServerDatabase):
         """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
         count = len(columns[0])
         upper_bound = 2 * len(to_json([prefix, columns, suffix])) + 16 * count * len(columns)  # escapes and prefixes
-        if upper_bound > self._max_packet and count > 1:
+        if upper_bound > self._db.max_packet and count > 1:
             await self._insert_in_packets(prefix, [column[: count // 2] for column in columns], suffix)
             await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
-        elif upper_bound > self._max_packet or not (
-            self._mariadb and await self._try_bulk_insert(prefix, columns, suffix)
+        elif upper_bound > self._db.max_packet or not (
+            self._db.is_mariadb and await self._try_bulk_insert(prefix, columns, suffix)
         ):
-            rows = (f"({', '.join(map(self.connection.escape, row))})" for row in zip(*columns, strict=True))
+            rows = (f"({', '.join(map(self._db.connection.escape, row))})" for row in zip(*columns, strict=True))
             statement = f"{prefix} {', '.join(rows)} {suffix}"
-            if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._max_packet:
+            if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._db.max_packet:
                 raise Permanent(
-                    f"{self.label}: the row needs {size:,} bytes, but max_allowed_packet is {self._max_packet:,}; "
-                    "raise that setting on the server",
+                    f"{self._db.label}: the row needs {size:,} bytes, but max_allowed_packet is "
+                    f"{self._db.max_packet:,}; raise that setting on the server",
                     code="refused",
                 )
-            await self.execute(statement)
+            await self._db.execute(statement)
 
     async def _try_bulk_insert(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> bool:
         """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not fit it."""
@@ -908,14 +1024,14 @@ class Mysql(ServerDatabase):
         if not filled:
             return False
         placeholders = ", ".join("?" if column.count(None) < len(column) else "NULL" for column in columns)
-        async with self.guard_call():
-            statement = await self.connection.prepare(f"{prefix} ({placeholders}) {suffix}")
+        async with self._db.guard_call():
+            statement = await self._db.connection.prepare(f"{prefix} ({placeholders}) {suffix}")
             try:
                 await statement.execute_bulk([*zip(*filled, strict=True)])
             except ValueError:  # values of different types in one column
                 return False
             finally:
-                if self.connection.connected:  # after a cancellation, its error would hide that
+                if self._db.connection.connected:  # after a cancellation, its error would hide that
                     await statement.close()
         return True
 
@@ -930,7 +1046,7 @@ class Mysql(ServerDatabase):
         if Decimal in classes:
             return [format(value, "f") if isinstance(value, Decimal) else value for value in values]
         values = serialize_values(column, values, classes)
-        if column.kind == "json" and not self._mariadb:
+        if column.kind == "json" and not self._db.is_mariadb:
             return [text and respell_numbers(text) for text in values]
         return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
 
@@ -939,14 +1055,16 @@ class Mysql(ServerDatabase):
         if column.key_type == "bit" and isinstance(value, bytes):
             return PLACEHOLDER, Decimal(int.from_bytes(value))  # the driver would make a large integer negative
         is_float = column.kind == "number" and isinstance(value, float)
-        return self.bind_value(column, value) if is_float else (PLACEHOLDER, value)
+        return self._db.reader.bind_value(column, value) if is_float else (PLACEHOLDER, value)
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
         if value is not None and column.kind in ("text", "json"):
-            stored = f"CAST({PLACEHOLDER} AS JSON)" if column.kind == "json" and not self._mariadb else PLACEHOLDER
+            stored = (
+                f"CAST({PLACEHOLDER} AS JSON)" if column.kind == "json" and not self._db.is_mariadb else PLACEHOLDER
+            )
             trims = "rtrim({})" if column.declaration.startswith("char") else "{}"
-            left, right = (self.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
+            left, right = (self._db.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
             return SqlCondition(f"{left} = {right}", (value,))
         return super()._match_value(column, value)
 
@@ -960,93 +1078,6 @@ class Mysql(ServerDatabase):
 
     def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
         return isinstance(value, str) and _SPECIAL_TIME.fullmatch(value) is not None
-
-    def _describe_column(self, field: Any) -> Column:
-        code = field.type_code
-        quoted = self.quote_name(field.name)
-        scale = field.scale
-        if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
-            signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
-            kind, convert = describe_decimal(field.length - signs, scale)
-        elif code in _KINDS:
-            kind, convert = _KINDS[code]
-        else:
-            kind, convert = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
-        return Column(
-            name=field.name,
-            quoted=quoted,
-            select=f"({quoted} + 0e0)" if code == FieldType.FLOAT else quoted,  # its own text has six digits only
-            kind=kind,
-            is_large=code in _LARGE_TYPES,
-            max_length=_get_max_length(field),
-            type=FIXED_BINARY if code == FieldType.STRING and field.charsetnr == BINARY_CHARSET else "",
-            nullable=not field.flags & FieldFlag.NOT_NULL,
-            key_type=_get_key_type(field),
-            to_json=convert,
-        )
-
-    def build_column(self, name: str, declared: str, collation: str, *, is_json: bool) -> Column:
-        """Describe a column that may no longer exist, as far as decoding its values needs it."""
-        type_name = mysql_types.find_type_name(declared)
-        code = _TYPE_CODES.get(type_name, FieldType.BLOB)
-        digits, scale, *_ = (*map(int, re.findall(r"\d+", declared)), 0, 0)
-        flags = FieldFlag.UNSIGNED | {"enum": FieldFlag.ENUM, "set": FieldFlag.SET}.get(type_name, 0)
-        is_text = collation not in ("", "binary") or type_name in ("uuid", "inet4", "inet6")
-        field = _ResultField(name, code, digits + (scale > 0), scale, flags, 0 if is_text else BINARY_CHARSET)
-        column = _declare_column(
-            self._describe_column(field), f"{declared} COLLATE {collation}" if collation else declared
-        )
-        return _declare_column(column, "json", kind="json", to_json=from_json) if is_json else column
-
-    async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
-        """List the JSON columns of MariaDB, which stores them as text with a check."""
-        if not self._mariadb:
-            return []
-        statement = (
-            "SELECT constraint_name FROM information_schema.check_constraints "
-            f"WHERE constraint_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} "
-            "AND level = 'Column' AND check_clause LIKE 'json_valid(%'"
-        )
-        return [column for (column,) in await self.fetch_rows(statement, schema, table)]
-
-    def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
-        """Return the statement with its values as literals."""
-        first, *rest = statement.split(PLACEHOLDER)
-        literals = map(self.connection.escape, values)
-        return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
-
-    async def _kill_query(self) -> None:
-        """Stop a statement that was interrupted. The server would otherwise work on it to the end."""
-        other = Mysql(self._settings)
-        try:
-            await other.connect()
-            await other.execute(f"KILL QUERY {self.connection.thread_id()}")
-        finally:
-            other._abort_connection()
-
-    def _abort_connection(self) -> None:
-        if self._transport is not None:
-            with contextlib.suppress(AttributeError):  # a TLS transport that was closed
-                self._transport.abort()  # the driver's `close` would wait until its buffer is sent
-            self._transport = None
-            self.connection.close()
-
-    def _translate_error(self, error: BaseException) -> CollectError:
-        number = _get_error_number(error)
-        if number in (0, CANNOT_CONNECT):
-            return build_unreachable_error(self._settings, error.__cause__ or error)
-        if number == LOCK_TIMEOUT:
-            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
-        if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
-            return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
-        if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
-            reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
-            return Permanent(f"{self.label}: {reason}", code="refused")
-        if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
-            return self._handle_read_only(str(error.args[-1]))
-        is_from_server = any(number in numbers for numbers in SERVER_ERRORS)
-        default = (Permanent, "query", "") if is_from_server else (Retryable, "unreachable", "")
-        return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, default))
 
 
 async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettings) -> Any:
@@ -1188,7 +1219,7 @@ def _round_to_stored_double(value: float, key_type: str) -> float:
 
 
 def _get_key_type(field: Any) -> str:
-    """Name the types that `Mysql.build_sort_key` treats specially."""
+    """Name the types that `MysqlReader.build_sort_key` treats specially."""
     if field.flags & (FieldFlag.ENUM | FieldFlag.SET):
         return "enum" if field.flags & FieldFlag.ENUM else "set"
     if field.type_code == FieldType.DOUBLE and field.scale <= MAX_SCALE:

@@ -593,7 +593,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 key = table.key
                 fits = _is_earlier_form(logged, table) and not self._is_altered_in_place(oid, name)
                 dimensions = {column.name: column.dimensions for column in table.columns}
-            columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
+            columns = await db.catalog.describe_types(
+                [(*column, dimensions.get(column.name, 0)) for column in logged.columns]
+            )
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
             events.insert(_find_open_transaction(events), Reload(name, _UNMATCHED))
         names = {column.name for column in columns}
@@ -911,7 +913,7 @@ def _add_renames(table: CatalogTable, info: TableInfo, known: Mapping[str, Any])
 
 async def _describe_columns(db: Any, table: CatalogTable) -> list[Column]:
     dimensions = {column.name: column.dimensions for column in table.columns}
-    columns: list[Column] = await db.describe_types([(*own, dimensions[own.name]) for own in table.log_columns])
+    columns: list[Column] = await db.catalog.describe_types([(*own, dimensions[own.name]) for own in table.log_columns])
     return columns
 
 

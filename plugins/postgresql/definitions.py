@@ -8,7 +8,7 @@ from plugins.table_names import ALL_SCHEMAS
 
 
 async def read_definitions(db: Database, schema: str | None, table: str | None) -> Definitions:
-    """See `Database.read_definitions`."""
+    """See `DatabaseCatalog.read_definitions`."""
     place, name = db.locate_table(schema, table) if table else (schema, None)
     rows = await db.fetch_rows(_OBJECTS, place, name)
     named = (

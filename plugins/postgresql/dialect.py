@@ -41,6 +41,10 @@ from plugins.sql.database import (
     ChangeCounter,
     Column,
     Connect,
+    DatabaseCatalog,
+    DatabaseEditor,
+    DatabaseReader,
+    DatabaseWriter,
     ExtendedLines,
     FetchRows,
     OpenTransaction,
@@ -178,9 +182,7 @@ class Postgresql(ServerDatabase):
         import asyncpg
 
         super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
-        self._connection: Any = None
-        self._operators: dict[str, str] = {}
-        """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
+        self.connection: Any = None
         self._handed_over = False
         self._queue: list[str] | None = None
         """The statements that `queue_statements` has not sent yet. None outside of its block."""
@@ -190,6 +192,10 @@ class Postgresql(ServerDatabase):
         target = settings.target or settings.inspected_target
         self._lock_key = _hash_target(target) if target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
+        self.catalog: PostgresqlCatalog = PostgresqlCatalog(self)
+        self.reader = PostgresqlReader(self)
+        self.editor = PostgresqlEditor(self)
+        self.writer = PostgresqlWriter(self)
 
     async def connect(self) -> Self:
         import asyncpg
@@ -210,76 +216,18 @@ class Postgresql(ServerDatabase):
         )
         async with self.guard_call(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
-                self._connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
+                self.connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
                 if settings.tls != "auto" or "SSL" not in str(error):
                     raise
-                self._connection = await connect(ssl=False)
-        detect_dead_peer(self._connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
+                self.connection = await connect(ssl=False)
+        detect_dead_peer(self.connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         return self
-
-    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
-        if column.kind == "binary":
-            return f"decode({PLACEHOLDER}::text, 'base64')", value
-        return f"{PLACEHOLDER}::text::{column.type}", str(value)
-
-    def build_sort_key(self, column: Column) -> SortKey:
-        """Use the text of the value as its position, unless its JSON form is exact. The server casts it back."""
-        key = super().build_sort_key(column)
-        if column.kind == "json":
-            key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
-        elif column.kind.startswith("decimal") and (number := column.to_json) is not None:
-            key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
-        if column.kind in ("binary", "integer"):
-            return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
-        return msgspec.structs.replace(
-            key,
-            cast="" if column.key_type.startswith('"pg_catalog".') else column.key_type,  # for a domain over an enum
-            bind=lambda value: (f"{PLACEHOLDER}::text::{column.key_type}", str(value)),
-            operators=self._operators.get(column.key_type, ""),
-        )
-
-    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
-        return postgresql_values.make_exact(column, count_changed)
-
-    def build_row_digest(self, columns: Iterable[Column]) -> Column:  # noqa: ARG002 -- a row is a value
-        digest = f"encode(sha224(textsend(ROW({ALIAS}.*)::text)), 'hex')"
-        return Column(name="", quoted=digest, select=digest, kind="text", key_type='"pg_catalog"."text"')
-
-    async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
-        """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
-        try:
-            async with self.transaction(read_only=True):
-                for source in sources:  # locks the tables behind views, queries and partitioned tables
-                    await self.fetch_rows(f"SELECT 1 FROM {source} LIMIT 0")
-                return [OpenTransaction(*row) for row in await self.fetch_rows(_OPEN_TRANSACTIONS)]
-        except Permanent as error:
-            if error.code != "permission":
-                raise
-            return ()
 
     async def is_standby(self) -> bool:
         """Use the simple protocol, because a replication connection has no other. It returns only a row count."""
         async with self.guard_call():
-            return bool(await self._connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
-
-    async def explain_hidden_transactions(self) -> str:
-        [[is_standby, sees_locks]] = await self.fetch_rows(
-            "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
-            "AND has_table_privilege('pg_stat_activity', 'SELECT') "
-            "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
-        )
-        if is_standby:
-            return "a standby does not show the open transactions of its primary"
-        return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
-
-    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
-        """Do not use the system identifier: a server that was restored from a backup has the same one."""
-        place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"
-        statement = f"SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), {place}::text"
-        located = self.quote_table(schema, name) if name else self.locate_table(schema, "")[0]
-        [row] = await self.fetch_rows(statement, located)
-        return tuple(row) if row[2] else ()
+            return bool(await self.connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
 
     async def execute(self, statement: str, *values: Any) -> None:
         if self._queue is not None and not values:
@@ -288,8 +236,8 @@ class Postgresql(ServerDatabase):
             if self._queued_bytes >= postgresql_copy.COPY_BYTES:
                 await self._send_queue()
             return
-        async with self._ensure_transaction():
-            await self._connection.execute(_number_placeholders(statement), *values)
+        async with self.ensure_transaction():
+            await self.connection.execute(_number_placeholders(statement), *values)
 
     @contextlib.contextmanager
     def avoid_lock_waits(self) -> Iterator[None]:
@@ -315,33 +263,33 @@ class Postgresql(ServerDatabase):
         finally:
             self._queue = None
 
+    @property
+    def is_queueing(self) -> bool:
+        return self._queue is not None
+
     async def _send_queue(self) -> None:
         if self._queue:
             script = "; ".join(self._queue)
             self._queue.clear()
             self._queued_bytes = 0
             async with self.guard_call():
-                await self._connection.execute(script)
-
-    async def mark_targets(self, targets: Sequence[str]) -> None:
-        keys = ", ".join(str(_hash_target(target)) for target in targets)
-        await self.execute(f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key")
+                await self.connection.execute(script)
 
     async def execute_script(self, script: str) -> bool:
         """The server runs several statements as one transaction. A single one runs outside of any, as VACUUM must."""
         async with self.guard_call():
             with contextlib.suppress(AttributeError):  # the driver expects a status, but mere comments have none
-                await self._connection.execute(script)
-        return not self._connection.is_in_transaction()
+                await self.connection.execute(script)
+        return not self.connection.is_in_transaction()
 
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
-        async with self._ensure_transaction():
+        async with self.ensure_transaction():
             if not large_columns:
-                return RowPage(await self._connection.fetch(_number_placeholders(statement), *values))
+                return RowPage(await self.connection.fetch(_number_placeholders(statement), *values))
             # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
-            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
+            cursor = await (await self.connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
             rows: list[Row] = []
             size = 0
             while fetched := await cursor.fetch(FETCH_ROWS):
@@ -351,14 +299,6 @@ class Postgresql(ServerDatabase):
                     return RowPage(rows, truncated=True)
             return RowPage(rows)
 
-    async def prefer_index_order(self) -> None:
-        """Without statistics, as after a load, the planner would sort the rest of the shard for each page."""
-        await self.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
-
-    async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
-        async with self._ensure_transaction():
-            return await copy_page(self._connection, statement, values, kinds, max_bytes)
-
     @contextlib.asynccontextmanager
     async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
         """Make the server read in the same order each time, and wait for a slow sink."""
@@ -367,7 +307,7 @@ class Postgresql(ServerDatabase):
             f"SET LOCAL idle_in_transaction_session_timeout = {math.ceil(self._settings.timeout * 1000)}"
         )
         async with self.guard_call():
-            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
+            cursor = await (await self.connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
 
         async def fetch(count: int) -> RowPage:
             async with self.guard_call():
@@ -390,62 +330,106 @@ class Postgresql(ServerDatabase):
         if self._lock_key:
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard_call():
-            await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
+            await self.connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
             self._began_read_only = read_only
             self._in_transaction = True
 
     async def end_transaction(self, *, commit: bool) -> None:
         self._in_transaction = False
         async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
-            await self._connection.execute("COMMIT" if commit else "ROLLBACK")
+            await self.connection.execute("COMMIT" if commit else "ROLLBACK")
             if self._blocked and self._lock_key:
                 self._blocked = False
-                await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
-
-    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- each page checks it
-        return ""
+                await self.connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
     async def begin_snapshot(self) -> None:
         await self.begin_transaction(read_only=True)
         await self.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 
-    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
-        """The text of a snapshot changes with each commit that has written anything on the server."""
-        with contextlib.suppress(Permanent):  # not every compatible server has it
-            [[version]] = await self.fetch_rows("SELECT txid_current_snapshot()::text")
-            return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
-        return {}
-
-    async def export_snapshot(self, snapshot_id: str, *, exported: str, connect: Connect) -> None:
-        pid = int(self._connection.get_server_pid())  # sent at the login; a pooler makes one up
-        await export_snapshot(self, snapshot_id, exported=exported, connect=connect, announced_pid=pid)
-
-    async def join_snapshot(self, snapshot_id: str, source: str) -> ImportedSnapshot:
-        snapshot = ImportedSnapshot(self, snapshot_id, source)
-        await snapshot.find_holders()
-        return snapshot
-
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """A statement on its own needs two more round trips; see `_ensure_transaction`."""
+        """A statement on its own needs two more round trips; see `ensure_transaction`."""
         return contextlib.nullcontext() if self._in_transaction else self.transaction()
 
     def _take_connection(self, other: Self) -> None:
-        self._connection = other._connection
-        other._connection = None
+        self.connection = other.connection
+        other.connection = None
 
     def _is_open(self) -> bool:
         """A BEGIN or a COMMIT that has failed may leave a transaction open. Such a connection counts as closed."""
-        return not (self._connection is None or self._connection.is_closed() or self._connection.is_in_transaction())
+        return not (self.connection is None or self.connection.is_closed() or self.connection.is_in_transaction())
 
     async def _close_connection(self) -> None:
         """Close it. The driver has already asked the server to cancel what a cancelled job left running."""
-        if self._connection is not None:
+        if self.connection is not None:
             try:
                 with contextlib.suppress(OSError, *self._driver_errors):
                     if not self._handed_over:
-                        await asyncio.wait_for(self._connection.close(), min(CLEANUP_TIMEOUT, self._settings.timeout))
+                        await asyncio.wait_for(self.connection.close(), min(CLEANUP_TIMEOUT, self._settings.timeout))
             finally:
                 self._abort_connection()
+
+    def translate_error(self, error: BaseException) -> CollectError:
+        """Turn an error that has a `sqlstate` into one that names the remedy."""
+        return self._translate_error(error)
+
+    def take_transport(self) -> asyncio.Transport:
+        """Return the driver's transport, for another protocol. Only `close` may be called afterwards."""
+        self._handed_over = True
+        return self.connection._transport  # type: ignore[no-any-return]  # noqa: SLF001 -- the driver cannot stream
+
+    def fold_case(self, name: str) -> str:
+        return name
+
+    @contextlib.asynccontextmanager
+    async def ensure_transaction(self) -> AsyncIterator[None]:
+        """Run calls of the driver in a transaction, which is begun if there is none.
+
+        Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
+        """
+        await self._send_queue()
+        async with self.combine_statements(), self.guard_call():
+            yield
+
+    def _abort_connection(self) -> None:
+        if self.connection is not None:
+            self.connection.terminate()
+
+    def _translate_error(self, error: BaseException) -> CollectError:
+        state = getattr(error, "sqlstate", None)
+        if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
+            return build_unreachable_error(self._settings, error)
+        if state is None and "cannot switch to state" in str(error):  # the server's last message came while it was idle
+            return self._build_error("the server has closed the connection", *_ERRORS["08"])
+        if state == LOCK_TIMEOUT:
+            self._blocked = True
+            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if getattr(error, "server_source_function", None) == row_security.SERVER_FUNCTION:
+            return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
+        if state == _READ_ONLY_TRANSACTION:
+            return self._handle_read_only(str(error).partition("\n")[0])
+        if not state or (state == _WRONG_STATE and not self._has_answered):
+            state = "08"
+        kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
+        if code == "permission" and _STATE_NAME.search(str(error)):
+            remedy = _STATE_REMEDY
+        text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
+        text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
+        return self._build_error(text, kind, code, remedy)
+
+
+class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
+    def __init__(self, db: Postgresql) -> None:
+        super().__init__(db)
+        self.operators: dict[str, str] = {}
+        """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """Do not use the system identifier: a server that was restored from a backup has the same one."""
+        place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"
+        statement = f"SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), {place}::text"
+        located = self._db.quote_table(schema, name) if name else self._db.locate_table(schema, "")[0]
+        [row] = await self._db.fetch_rows(statement, located)
+        return tuple(row) if row[2] else ()
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         if schema == ALL_SCHEMAS:
@@ -457,24 +441,11 @@ class Postgresql(ServerDatabase):
             "WHERE inhrelid = pg_class.oid)) "
             f"AND relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace ORDER BY relname"
         )
-        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
+        rows = await self._db.fetch_rows(statement, schema and self._db.quote_name(schema))
         return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
 
     async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
-        return await survey_tables(self, with_extensions=with_extensions)
-
-    async def create_schema(self, schema: str) -> None:
-        """Look first: even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
-        exists = f"SELECT 1 FROM pg_namespace WHERE nspname = {PLACEHOLDER}::text"
-        if await self.fetch_rows(exists, schema):
-            return
-        try:
-            async with self.combine_statements(), self.savepoint():
-                await self.execute(f"CREATE SCHEMA {self.quote_name(schema)}")
-        except Permanent as error:
-            if not await self.fetch_rows(exists, schema):
-                problem = f"the schema {schema} is missing, and cannot be created ({error})"
-                raise Permanent(f"{problem}; run `CREATE SCHEMA {self.quote_name(schema)}`", code=error.code) from None
+        return await survey_tables(self._db, with_extensions=with_extensions)
 
     async def list_other_schemas(self, schema: str) -> list[str]:
         statement = (
@@ -482,7 +453,7 @@ class Postgresql(ServerDatabase):
             f"AND schemaname <> '{STATE_SCHEMA}' "
             f"AND schemaname <> {PLACEHOLDER}::text ORDER BY 1"
         )
-        return [name for (name,) in await self.fetch_rows(statement, schema)]
+        return [name for (name,) in await self._db.fetch_rows(statement, schema)]
 
     async def measure_tables(self, schema: str | None) -> dict[str, int]:
         """Use the statistics, because `pg_table_size` would wait for locks."""
@@ -493,9 +464,9 @@ class Postgresql(ServerDatabase):
             "LEFT JOIN pg_class toast ON toast.oid = t.reltoastrelid WHERE t.relkind = 'r' AND t.relpages > 0 "
             f"AND coalesce({PLACEHOLDER}::text, current_schema()::text) IN (nspname, '{ALL_SCHEMAS}')"
         )
-        rows = await self.fetch_rows(statement, schema)
+        rows = await self._db.fetch_rows(statement, schema)
         if schema == ALL_SCHEMAS:
-            return {self.qualify_table(owner, name): size for owner, name, size in rows}
+            return {self._db.qualify_table(owner, name): size for owner, name, size in rows}
         return {name: size for _, name, size in rows}
 
     async def explain_read_only(self, schema: str | None) -> str:
@@ -504,7 +475,7 @@ class Postgresql(ServerDatabase):
             "has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') "
             f"FROM pg_namespace WHERE nspname = coalesce({PLACEHOLDER}::text, current_schema()::text)"
         )
-        for is_standby, name, user, may_create in await self.fetch_rows(statement, schema):
+        for is_standby, name, user, may_create in await self._db.fetch_rows(statement, schema):
             if is_standby:
                 return "the server is a read-only standby; connect to its primary"
             if not may_create:
@@ -513,28 +484,11 @@ class Postgresql(ServerDatabase):
         return ""
 
     async def survey_schema(self, schema: str | None) -> SchemaSurvey:
-        [row] = await self.fetch_rows(_SCHEMA_SURVEY, schema or None)
+        [row] = await self._db.fetch_rows(_SCHEMA_SURVEY, schema or None)
         return SchemaSurvey(*row)
 
-    async def ensure_state_schema(self) -> None:
-        """Even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
-        if not await self.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
-            await super().ensure_state_schema()
-
     async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
-        return await read_definitions(self, schema, table)
-
-    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        [[count, total]] = await self.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
-        return f"{count} {total}"
-
-    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        """The server takes tables without statistics for large, and would compile a query on many for seconds."""
-        if not columns:
-            return {}
-        async with self.combine_statements():
-            await self.execute("SET LOCAL jit = off")
-            return await fetch_digests(self, schema, {name: _select_digest(columns[name]) for name in columns})
+        return await read_definitions(self._db, schema, table)
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         return (await self.describe_tables(schema, [name])).get(name)
@@ -542,21 +496,21 @@ class Postgresql(ServerDatabase):
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
         if not names:
             return {}
-        async with self.combine_statements():
-            sources = [self.quote_table(schema, name) for name in names]
-            relations = await self.fetch_rows(_RELATIONS, sources)
+        async with self._db.combine_statements():
+            sources = [self._db.quote_table(schema, name) for name in names]
+            relations = await self._db.fetch_rows(_RELATIONS, sources)
             existing = [(names[place - 1], oid, width) for place, oid, width, _ in relations]
             if not existing:
                 return {}
             # The columns come first, because the locks of that statement keep others from adding one.
             described = await self._describe_all_columns(
-                [(self.quote_table(schema, n), width) for n, _, width in existing]
+                [(self._db.quote_table(schema, n), width) for n, _, width in existing]
             )
             oids = [oid for _, oid, _ in existing]
-            details = group_rows(await self.fetch_rows(_COLUMN_DETAILS, oids))
-            indexes = group_rows(await self.fetch_rows(_INDEXES, oids))
-            parents = {oid for (oid,) in await self.fetch_rows(_PARENT_TABLES, oids)}
-        user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._settings.excludes_child_rows}
+            details = group_rows(await self._db.fetch_rows(_COLUMN_DETAILS, oids))
+            indexes = group_rows(await self._db.fetch_rows(_INDEXES, oids))
+            parents = {oid for (oid,) in await self._db.fetch_rows(_PARENT_TABLES, oids)}
+        user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._db.settings.excludes_child_rows}
         user_rows |= {
             oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
             for place, oid, _, clause in relations
@@ -587,35 +541,35 @@ class Postgresql(ServerDatabase):
         return [*described[:-1]]
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
-        sources = [self.quote_table(schema, name) for name in names]
-        return {names[place - 1] for (place,) in await self.fetch_rows(_PLAIN_TABLES, sources)} if names else set()
+        sources = [self._db.quote_table(schema, name) for name in names]
+        return {names[place - 1] for (place,) in await self._db.fetch_rows(_PLAIN_TABLES, sources)} if names else set()
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
-        [[version]] = await self.fetch_rows(_TABLE_VERSION, self.quote_table(schema, name))
+        [[version]] = await self._db.fetch_rows(_TABLE_VERSION, self._db.quote_table(schema, name))
         return version and str(version)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
-        async with self._ensure_transaction():
-            with record_messages(self._connection._transport, self._connection._protocol) as messages:  # noqa: SLF001
-                prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
+        async with self._db.ensure_transaction():
+            with record_messages(self._db.connection._transport, self._db.connection._protocol) as messages:  # noqa: SLF001
+                prepared = await self._db.connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
         oids = [attribute.type.oid for attribute in attributes]
         declarations = await self._fetch_declarations(oids, parse_type_modifiers(messages))
         if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
-            for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
-                self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
+            for schema, name, operators in await self._db.fetch_rows(_OPERATORS, types):
+                self.operators[self._db.quote_name(schema, name)] = self._db.quote_name(operators)
         return [
             _declare_column(self._describe_column(attribute.name, attribute.type), declaration)
             for attribute, (declaration,) in zip(attributes, declarations, strict=True)
         ]
 
     async def _fetch_declarations(self, oids: Sequence[int], modifiers: Sequence[int]) -> Sequence[Row]:
-        return await self.fetch_rows(_DECLARATIONS, oids, f"{{{','.join(map(str, modifiers))}}}")
+        return await self._db.fetch_rows(_DECLARATIONS, oids, f"{{{','.join(map(str, modifiers))}}}")
 
     async def describe_types(self, columns: Sequence[tuple[str, int, int, int]]) -> list[Column]:
         """Describe columns by their name, type, modifier and dimensions. A type that no longer exists is text."""
-        known = dict(map(tuple, await self.fetch_rows(_KNOWN_TYPES, [oid for _, oid, _, _ in columns])))
+        known = dict(map(tuple, await self._db.fetch_rows(_KNOWN_TYPES, [oid for _, oid, _, _ in columns])))
         types = [(oid, modifier) if oid in known else (TEXT_OID, -1) for _, oid, modifier, _ in columns]
         declarations = await self._fetch_declarations(*zip(*types, strict=True)) if types else ()
         return [
@@ -623,14 +577,165 @@ class Postgresql(ServerDatabase):
             for (name, _, _, dimensions), (declaration,) in zip(columns, declarations, strict=True)
         ]
 
-    def translate_error(self, error: BaseException) -> CollectError:
-        """Turn an error that has a `sqlstate` into one that names the remedy."""
-        return self._translate_error(error)
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        source = self._db.quote_table(schema, name)
+        [[unique]] = await self._db.fetch_rows(_UNIQUE_COUNT, source)
+        triggers = await self._db.fetch_rows(_TRIGGERS, source)
+        return WriteRules.from_rows(await self._db.fetch_rows(_COLUMN_RULES, source), unique, triggers)
 
-    def take_transport(self) -> asyncio.Transport:
-        """Return the driver's transport, for another protocol. Only `close` may be called afterwards."""
-        self._handed_over = True
-        return self._connection._transport  # type: ignore[no-any-return]  # noqa: SLF001 -- the driver cannot stream
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
+        return await self._db.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self._db.quote_table(schema, name))
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        return await self._db.fetch_rows(_ALL_TRIGGERS, self._db.quote_table(schema, name))
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
+        return [
+            TableSequence(*row) for row in await self._db.fetch_rows(_SEQUENCES, self._db.quote_table(schema, name))
+        ]
+
+    def _describe_column(self, name: str, pg_type: Any) -> Column:
+        quoted = select = self._db.quote_name(name)
+        if pg_type.name in _NATIVE:
+            kind, convert = _NATIVE[pg_type.name]
+        elif pg_type.name in _NATIVE_ARRAYS:
+            kind = "json"
+            convert = None
+        elif pg_type.kind == "array":
+            kind = "json"
+            convert = None
+            select = f"{select}::text[]"
+        else:
+            kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
+            select += "::text"
+        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
+        compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
+        return Column(
+            name=name,
+            quoted=quoted,
+            select=select,
+            kind=kind,
+            type=compared or self._db.quote_name(pg_type.schema, pg_type.name),
+            is_large=is_large,
+            max_length=_MAX_INTEGERS.get(pg_type.name),
+            key_type=self._db.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
+            + "[]" * pg_type.name.endswith("[]"),
+            to_json=convert,
+        )
+
+
+class PostgresqlReader(DatabaseReader[Postgresql]):
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
+        if column.kind == "binary":
+            return f"decode({PLACEHOLDER}::text, 'base64')", value
+        return f"{PLACEHOLDER}::text::{column.type}", str(value)
+
+    def build_sort_key(self, column: Column) -> SortKey:
+        """Use the text of the value as its position, unless its JSON form is exact. The server casts it back."""
+        key = super().build_sort_key(column)
+        if column.kind == "json":
+            key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
+        elif column.kind.startswith("decimal") and (number := column.to_json) is not None:
+            key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
+        if column.kind in ("binary", "integer"):
+            return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
+        return msgspec.structs.replace(
+            key,
+            cast="" if column.key_type.startswith('"pg_catalog".') else column.key_type,  # for a domain over an enum
+            bind=lambda value: (f"{PLACEHOLDER}::text::{column.key_type}", str(value)),
+            operators=self._db.catalog.operators.get(column.key_type, ""),
+        )
+
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        return postgresql_values.make_exact(column, count_changed)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:  # noqa: ARG002 -- a row is a value
+        digest = f"encode(sha224(textsend(ROW({ALIAS}.*)::text)), 'hex')"
+        return Column(name="", quoted=digest, select=digest, kind="text", key_type='"pg_catalog"."text"')
+
+    async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
+        """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
+        try:
+            async with self._db.transaction(read_only=True):
+                for source in sources:  # locks the tables behind views, queries and partitioned tables
+                    await self._db.fetch_rows(f"SELECT 1 FROM {source} LIMIT 0")
+                return [OpenTransaction(*row) for row in await self._db.fetch_rows(_OPEN_TRANSACTIONS)]
+        except Permanent as error:
+            if error.code != "permission":
+                raise
+            return ()
+
+    async def explain_hidden_transactions(self) -> str:
+        [[is_standby, sees_locks]] = await self._db.fetch_rows(
+            "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
+            "AND has_table_privilege('pg_stat_activity', 'SELECT') "
+            "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
+        )
+        if is_standby:
+            return "a standby does not show the open transactions of its primary"
+        return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
+
+    async def prefer_index_order(self) -> None:
+        """Without statistics, as after a load, the planner would sort the rest of the shard for each page."""
+        await self._db.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
+
+    async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
+        async with self._db.ensure_transaction():
+            return await copy_page(self._db.connection, statement, values, kinds, max_bytes)
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- each page checks it
+        return ""
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        """The text of a snapshot changes with each commit that has written anything on the server."""
+        with contextlib.suppress(Permanent):  # not every compatible server has it
+            [[version]] = await self._db.fetch_rows("SELECT txid_current_snapshot()::text")
+            return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
+        return {}
+
+    async def export_snapshot(self, snapshot_id: str, *, exported: str, connect: Connect) -> None:
+        pid = int(self._db.connection.get_server_pid())  # sent at the login; a pooler makes one up
+        await export_snapshot(self._db, snapshot_id, exported=exported, connect=connect, announced_pid=pid)
+
+    async def join_snapshot(self, snapshot_id: str, source: str) -> ImportedSnapshot:
+        snapshot = ImportedSnapshot(self._db, snapshot_id, source)
+        await snapshot.find_holders()
+        return snapshot
+
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
+        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
+        return f"{count} {total}"
+
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        """The server takes tables without statistics for large, and would compile a query on many for seconds."""
+        if not columns:
+            return {}
+        async with self._db.combine_statements():
+            await self._db.execute("SET LOCAL jit = off")
+            return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
+
+
+class PostgresqlEditor(DatabaseEditor[Postgresql]):
+    async def create_schema(self, schema: str) -> None:
+        """Look first: even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
+        exists = f"SELECT 1 FROM pg_namespace WHERE nspname = {PLACEHOLDER}::text"
+        if await self._db.fetch_rows(exists, schema):
+            return
+        try:
+            async with self._db.combine_statements(), self._db.savepoint():
+                await self._db.execute(f"CREATE SCHEMA {self._db.quote_name(schema)}")
+        except Permanent as error:
+            if not await self._db.fetch_rows(exists, schema):
+                problem = f"the schema {schema} is missing, and cannot be created ({error})"
+                raise Permanent(
+                    f"{problem}; run `CREATE SCHEMA {self._db.quote_name(schema)}`", code=error.code
+                ) from None
+
+    async def ensure_state_schema(self) -> None:
+        """Even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
+        if not await self._db.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
+            await super().ensure_state_schema()
 
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
         return postgresql_types.choose_column(field)
@@ -644,15 +749,15 @@ class Postgresql(ServerDatabase):
         if postgresql_types.is_built_in(declaration):
             return declaration
         with contextlib.suppress(Permanent):  # it is not the name of a type, or its schema is not ours to use
-            async with self.transaction(), self.savepoint():
-                return declaration if await self.fetch_rows(_TYPE_EXISTS, declaration) else None
+            async with self._db.transaction(), self._db.savepoint():
+                return declaration if await self._db.fetch_rows(_TYPE_EXISTS, declaration) else None
         return None
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
-        target = self.quote_table(schema, name)
+        target = self._db.quote_table(schema, name)
         actions = []
         if change.key is not None:
-            actions += [f"DROP CONSTRAINT {key}" for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, target)]
+            actions += [f"DROP CONSTRAINT {key}" for (key,) in await self._db.fetch_rows(_PRIMARY_KEY_NAME, target)]
         for column in change.columns:
             old = table.columns[column.name]
             (_, declaration) = column.native or ("", "")
@@ -661,23 +766,23 @@ class Postgresql(ServerDatabase):
                 actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
             if column.nullable != old.nullable:
                 actions.append(f"ALTER {old.quoted} {'DROP' if column.nullable else 'SET'} NOT NULL")
-        actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
-        await self.execute(f"ALTER TABLE {target} {', '.join(actions)}")
+        actions += [f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})"] if change.key else []
+        await self._db.execute(f"ALTER TABLE {target} {', '.join(actions)}")
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:
-        async with self.transaction():
-            await self.execute(f"LOCK TABLE {table}")
+        async with self._db.transaction():
+            await self._db.execute(f"LOCK TABLE {table}")
             yield
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:
-        return bool(await self.fetch_rows(_IS_SWAPPABLE, self.quote_table(schema, name)))
+        return bool(await self._db.fetch_rows(_IS_SWAPPABLE, self._db.quote_table(schema, name)))
 
     async def wait_for_readers(self) -> bool:
         waiting = None
         for _ in range(SWAP_POLLS):
-            await self.execute("SELECT pg_stat_clear_snapshot()")
-            rows = await self.fetch_rows(_SNAPSHOTS)
+            await self._db.execute("SELECT pg_stat_clear_snapshot()")
+            rows = await self._db.fetch_rows(_SNAPSHOTS)
             if any(is_old for _, is_old in rows):
                 break
             snapshots = {transaction for transaction, _ in rows}
@@ -687,72 +792,71 @@ class Postgresql(ServerDatabase):
         return False
 
     async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
-        source = self.quote_table(schema, new)
-        if self.locate_table(schema, new)[0] != self.locate_table(schema, name)[0]:
+        source = self._db.quote_table(schema, new)
+        if self._db.locate_table(schema, new)[0] != self._db.locate_table(schema, name)[0]:
             return False
-        schema, name = self.locate_table(schema, name)
-        old = self.quote_table(schema, name)
-        if await self.read_table_version(schema, name) is not None and not await self._try_drop_table(schema, name):
+        schema, name = self._db.locate_table(schema, name)
+        old = self._db.quote_table(schema, name)
+        if await self._db.catalog.read_table_version(schema, name) is not None and not await self._try_drop_table(
+            schema, name
+        ):
             return False
-        await self.execute(
-            f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self.quote_name(name)}"
+        await self._db.execute(
+            f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self._db.quote_name(name)}"
         )
-        for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, old):
+        for (key,) in await self._db.fetch_rows(_PRIMARY_KEY_NAME, old):
             with contextlib.suppress(Permanent):  # the name is taken
-                async with self.savepoint():
-                    await self.execute(
-                        f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self.quote_name(f'{name}_pkey')}"
+                async with self._db.savepoint():
+                    await self._db.execute(
+                        f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self._db.quote_name(f'{name}_pkey')}"
                     )
         return True
 
     async def _try_drop_table(self, schema: str | None, name: str) -> bool:
         """Wait only briefly for the lock, because new readers queue up behind the request."""
-        table = self.quote_table(schema, name)
-        await self.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
+        table = self._db.quote_table(schema, name)
+        await self._db.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
         try:
-            await self.execute(f"LOCK TABLE {table}; SET LOCAL lock_timeout = {math.ceil(self._lock_wait * 1000)}")
+            await self._db.execute(
+                f"LOCK TABLE {table}; SET LOCAL lock_timeout = {math.ceil(self._db.lock_wait * 1000)}"
+            )
             if await self.is_swappable(schema, name):
-                await self.execute(f"DROP TABLE {table}")
+                await self._db.execute(f"DROP TABLE {table}")
                 return True
         except Retryable as error:
             if error.code not in ("busy", "conflict"):
                 raise
-        await self.execute("ROLLBACK TO SAVEPOINT collect_swap")
+        await self._db.execute("ROLLBACK TO SAVEPOINT collect_swap")
         return False
-
-    def fold_case(self, name: str) -> str:
-        return name
-
-    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self.quote_table(schema, name)
-        [[unique]] = await self.fetch_rows(_UNIQUE_COUNT, source)
-        triggers = await self.fetch_rows(_TRIGGERS, source)
-        return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
-
-    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
-        own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
-        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self.quote_table(schema, name))
 
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Give a serial column a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
         """
-        source = self.quote_table(schema, name)
-        target = self.quote_table(schema, copy)
+        source = self._db.quote_table(schema, name)
+        target = self._db.quote_table(schema, copy)
         statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
-        for (column,) in await self.fetch_rows(_SERIALS, source):
-            alter = f"ALTER TABLE {target} ALTER {self.quote_name(column)}"
+        for (column,) in await self._db.fetch_rows(_SERIALS, source):
+            alter = f"ALTER TABLE {target} ALTER {self._db.quote_name(column)}"
             statements += [f"{alter} DROP DEFAULT", f"{alter} ADD GENERATED BY DEFAULT AS IDENTITY"]
-        relaxations = await self.fetch_rows(_RELAXATIONS, source, unchecked)
+        relaxations = await self._db.fetch_rows(_RELAXATIONS, source, unchecked)
         statements += [f"ALTER TABLE {target} {change}" for (change,) in relaxations]
-        [[bounds]] = await self.fetch_rows(_PARTITION_BOUNDS, source)
+        [[bounds]] = await self._db.fetch_rows(_PARTITION_BOUNDS, source)
         if bounds:
             statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
-        await self.execute("; ".join(statements))
+        await self._db.execute("; ".join(statements))
+
+
+class PostgresqlWriter(DatabaseWriter[Postgresql]):
+    async def mark_targets(self, targets: Sequence[str]) -> None:
+        keys = ", ".join(str(_hash_target(target)) for target in targets)
+        await self._db.execute(
+            f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key"
+        )
 
     async def make_constraints_immediate(self) -> None:
-        await self.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        await self._db.execute("SET CONSTRAINTS ALL IMMEDIATE")
 
     def build_insert_prefix(self, table: str, columns: str) -> str:
         return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE"
@@ -763,27 +867,25 @@ class Postgresql(ServerDatabase):
             await super().execute_together(statements)
             return
         parts = ", ".join(f"_collect_{n} AS ({statement.text})" for n, statement in enumerate(statements))
-        await self.execute(f"WITH {parts} SELECT", *(value for statement in statements for value in statement.values))
+        await self._db.execute(
+            f"WITH {parts} SELECT", *(value for statement in statements for value in statement.values)
+        )
 
     async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
         """Delete with ONLY, or the tables that inherit from these would lose their rows too."""
         only = {}
         for table, where in rows.items():
-            [[ordinary]] = await self.fetch_rows(
+            [[ordinary]] = await self._db.fetch_rows(
                 f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
             )
             only[f"ONLY {table}" if ordinary else table] = where
         await super().delete_where(only)
 
-    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
-        return await self.fetch_rows(_ALL_TRIGGERS, self.quote_table(schema, name))
-
-    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
-        return [TableSequence(*row) for row in await self.fetch_rows(_SEQUENCES, self.quote_table(schema, name))]
-
     async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
-        statement = _ADVANCE_SEQUENCE.format(table=table, column=self.quote_name(sequence.column), name=sequence.name)
-        await self.execute(statement, sequence.name)
+        statement = _ADVANCE_SEQUENCE.format(
+            table=table, column=self._db.quote_name(sequence.column), name=sequence.name
+        )
+        await self._db.execute(statement, sequence.name)
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts, because some types have no equality, and others take different values for equal."""
@@ -792,7 +894,7 @@ class Postgresql(ServerDatabase):
         return SqlCondition(f"{column.quoted}::text = {PLACEHOLDER}::text::{column.declaration}::text", (str(value),))
 
     async def _delete_found_row(self, table: str, where: SqlCondition, address: Row) -> None:  # noqa: ARG002
-        await self.execute(f"DELETE FROM {table} WHERE tableoid = {PLACEHOLDER} AND ctid = {PLACEHOLDER}", *address)
+        await self._db.execute(f"DELETE FROM {table} WHERE tableoid = {PLACEHOLDER} AND ctid = {PLACEHOLDER}", *address)
 
     @property
     def _row_address(self) -> str:
@@ -802,9 +904,9 @@ class Postgresql(ServerDatabase):
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
-        if (on_conflict or self._queue is not None) and (rows := postgresql_copy.format_few_rows(columns)):
-            into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(columns))
-            await self.execute(f"{into} VALUES {rows} {on_conflict}")
+        if (on_conflict or self._db.is_queueing) and (rows := postgresql_copy.format_few_rows(columns)):
+            into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(columns))
+            await self._db.execute(f"{into} VALUES {rows} {on_conflict}")
         else:
             await self._copy_rows(schema, table, [*columns], postgresql_copy.encode_rows(columns), on_conflict)
 
@@ -823,15 +925,15 @@ class Postgresql(ServerDatabase):
     async def insert_lines(
         self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
     ) -> None:
-        if self._queue is not None and (values := postgresql_copy.format_few_lines(rows)):
-            into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(names))
-            await self.execute(f"{into} VALUES {values} {on_conflict}")
+        if self._db.is_queueing and (values := postgresql_copy.format_few_lines(rows)):
+            into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(names))
+            await self._db.execute(f"{into} VALUES {values} {on_conflict}")
         else:
             await self._copy_rows(schema, table, names, postgresql_copy.encode_lines(rows), on_conflict)
 
     async def prefers_plain_insert(self, schema: str | None, name: str) -> bool:
         """An upsert writes each row twice; see `_copy_rows`."""
-        return bool(await self.fetch_rows(_TAKES_COPY, self.quote_table(schema, name)))
+        return bool(await self._db.fetch_rows(_TAKES_COPY, self._db.quote_table(schema, name)))
 
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
@@ -876,88 +978,23 @@ class Postgresql(ServerDatabase):
         self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
     ) -> None:
         """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
-        schema, table = self.locate_table(schema, table)
-        target = self.quote_table(schema, table)
-        listed = self.quote_columns(names)
+        schema, table = self._db.locate_table(schema, table)
+        target = self._db.quote_table(schema, table)
+        listed = self._db.quote_columns(names)
         if on_conflict:
             schema = None
             table = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
-            await self.execute(
+            await self._db.execute(
                 f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
             )
         for data, options in parts:
-            async with self._ensure_transaction():
-                await self._connection.copy_to_table(
+            async with self._db.ensure_transaction():
+                await self._db.connection.copy_to_table(
                     table, schema_name=schema, columns=names, source=memoryview(data), **options
                 )
         if on_conflict:
             into = self.build_insert_prefix(target, listed)
-            await self.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
-
-    def _describe_column(self, name: str, pg_type: Any) -> Column:
-        quoted = select = self.quote_name(name)
-        if pg_type.name in _NATIVE:
-            kind, convert = _NATIVE[pg_type.name]
-        elif pg_type.name in _NATIVE_ARRAYS:
-            kind = "json"
-            convert = None
-        elif pg_type.kind == "array":
-            kind = "json"
-            convert = None
-            select = f"{select}::text[]"
-        else:
-            kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
-            select += "::text"
-        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
-        compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
-        return Column(
-            name=name,
-            quoted=quoted,
-            select=select,
-            kind=kind,
-            type=compared or self.quote_name(pg_type.schema, pg_type.name),
-            is_large=is_large,
-            max_length=_MAX_INTEGERS.get(pg_type.name),
-            key_type=self.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
-            + "[]" * pg_type.name.endswith("[]"),
-            to_json=convert,
-        )
-
-    @contextlib.asynccontextmanager
-    async def _ensure_transaction(self) -> AsyncIterator[None]:
-        """Run calls of the driver in a transaction, which is begun if there is none.
-
-        Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
-        """
-        await self._send_queue()
-        async with self.combine_statements(), self.guard_call():
-            yield
-
-    def _abort_connection(self) -> None:
-        if self._connection is not None:
-            self._connection.terminate()
-
-    def _translate_error(self, error: BaseException) -> CollectError:
-        state = getattr(error, "sqlstate", None)
-        if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
-            return build_unreachable_error(self._settings, error)
-        if state is None and "cannot switch to state" in str(error):  # the server's last message came while it was idle
-            return self._build_error("the server has closed the connection", *_ERRORS["08"])
-        if state == LOCK_TIMEOUT:
-            self._blocked = True
-            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
-        if getattr(error, "server_source_function", None) == row_security.SERVER_FUNCTION:
-            return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
-        if state == _READ_ONLY_TRANSACTION:
-            return self._handle_read_only(str(error).partition("\n")[0])
-        if not state or (state == _WRONG_STATE and not self._has_answered):
-            state = "08"
-        kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
-        if code == "permission" and _STATE_NAME.search(str(error)):
-            remedy = _STATE_REMEDY
-        text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
-        text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
-        return self._build_error(text, kind, code, remedy)
+            await self._db.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
 
 
 _SCHEMA_SURVEY = f"""

@@ -54,7 +54,7 @@ def _name_node() -> str:
 async def export_snapshot(
     db: Database, snapshot_id: str, *, connect: Connect, exported: str, announced_pid: int
 ) -> None:
-    """See `Database.export_snapshot`. `announced_pid`: the server process that was named when `db` connected."""
+    """See `DatabaseReader.export_snapshot`. `announced_pid`: the server process that was named when `db` connected."""
     if exported:
         await db.execute(f"SET TRANSACTION SNAPSHOT '{exported}'")
     [[export, pid]] = await db.fetch_rows("SELECT pg_export_snapshot(), pg_backend_pid()")

@@ -9,7 +9,7 @@ from plugins.sql.database import Database, TableSurvey
 
 
 async def survey_tables(db: Database, *, with_extensions: bool) -> TableSurvey:
-    """See `Database.survey_tables`."""
+    """See `DatabaseCatalog.survey_tables`."""
     survey = TableSurvey()
     declared = dict[str, tuple[str, str]]()
     """The name of a table -> its extension, and the SQL after FROM that gives the user's rows."""

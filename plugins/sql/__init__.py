@@ -9,7 +9,8 @@
     identity     finds out whether two addresses name the same database
     catalog      builds the definitions of a database from its catalogue, for the report of a copy
     state_place  decides in which schema the sink keeps its state tables
-    database     the interface that source and sink use
+    database     the interface that source and sink use: a connection with its catalogue, reader, editor and writer
+    legacy_dialect converts a dialect that was written for version 3.0
     server       deadlines and keepalive for the connections to servers
     declarations looks up a declaration, such as `numeric(10,2)`, in the type table of a dialect
     coercion     finds values that a column would change without an error

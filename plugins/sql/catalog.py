@@ -29,7 +29,7 @@ async def read_selected_definitions(
     db: Database, schema: str | None, table: str | None, is_excluded: Callable[[str], bool] = lambda _: False
 ) -> Definitions:
     """Read the definitions that the options of a plugin select. A single `table` keeps the user's spelling."""
-    definitions = await db.read_definitions(schema, table)
+    definitions = await db.catalog.read_definitions(schema, table)
     if table is None:
         if schema != ALL_SCHEMAS:  # the tables of an extension are then copied like any other
             definitions.objects = [item for item in definitions.objects if item.kind != "extension table"]

@@ -1,7 +1,7 @@
 """Finds the values that a database would change without an error, although they fit the type of their column.
 
 A declaration can be stricter than its type: `timestamp(2)` rounds milliseconds, and MySQL's `year` reads 24 as 2024.
-Each dialect supplies its checks in `Database.build_value_check`. This module has what they share.
+Each dialect supplies its checks in `DatabaseWriter.build_value_check`. This module has what they share.
 """
 
 import re

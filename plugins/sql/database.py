@@ -1,4 +1,10 @@
-"""The interface that the source and the sink use. Each dialect implements `Database` with its own driver.
+"""The interface that the source and the sink use. Each dialect implements it with its own driver.
+
+    Database         the connection: it quotes names, and runs statements and transactions
+    DatabaseCatalog  `db.catalog` describes schemas and tables
+    DatabaseReader   `db.reader` reads rows
+    DatabaseEditor   `db.editor` changes the definitions of tables
+    DatabaseWriter   `db.writer` changes rows
 
 In a statement, `PLACEHOLDER` stands for each parameter. So a dialect can substitute its own placeholder, whatever else
 the statement holds: quoted names and queries of users may contain `?`, `%` and `$1`.
@@ -12,7 +18,7 @@ import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 
@@ -87,7 +93,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     fallback: tuple[str, Field] | None = None
     """A condition, and the field that the column is if a row fulfils it; see `probing`."""
     driver_kind: str = "text"
-    """The kind of type that holds the result of `select` as the driver returns it. Set by `Database.make_exact`."""
+    """The kind of type that holds the result of `select` as the driver returns it. Set by `make_exact`."""
 
     @property
     def field(self) -> Field:
@@ -208,7 +214,7 @@ class TableSurvey(msgspec.Struct, kw_only=True):
 
 
 class TableChange(NamedTuple):
-    """New definitions for some `columns` of a table, from `Database.choose_column`.
+    """New definitions for some `columns` of a table, from `DatabaseEditor.choose_column`.
 
     `key`: the new primary key, if it changes. `empty`: the table has no rows, so any type may follow any other.
     """
@@ -337,7 +343,15 @@ class JoinedSnapshot(abc.ABC):
 
 
 class Database(abc.ABC):
-    """One connection. It serves one statement at a time. All errors are CollectErrors that name the remedy."""
+    """One connection. It serves one statement at a time. All errors are CollectErrors that name the remedy.
+
+    A dialect creates its four roles in `__init__`. The class variables say what its system can do.
+    """
+
+    catalog: "DatabaseCatalog[Database]"
+    reader: "DatabaseReader[Database]"
+    editor: "DatabaseEditor[Database]"
+    writer: "DatabaseWriter[Database]"
 
     name: ClassVar[str]
     """The name to show in messages."""
@@ -420,6 +434,231 @@ class Database(abc.ABC):
     def quote_columns(self, names: Iterable[str]) -> str:
         return ", ".join(map(self.quote_name, names))
 
+    async def is_standby(self) -> bool:
+        """Check whether the server replays the log of another one. See `Dialect.has_standbys`."""
+        return False
+
+    @abc.abstractmethod
+    async def execute(self, statement: str, *values: Any) -> None:
+        """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""
+
+    def avoid_lock_waits(self) -> contextlib.AbstractContextManager[None]:
+        """Let the transactions that begin in the block raise Permanent soon, instead of waiting for a lock.
+
+        A reader that waits while it has locked other tables could get the application's transaction into a deadlock.
+        """
+        return contextlib.nullcontext()
+
+    def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
+
+        A later call or the end of the block may then raise an error. So the block must not continue after one.
+        """
+        return contextlib.nullcontext()
+
+    async def execute_script(self, script: str) -> bool:
+        """Execute a user's statements as they are. Returns False if they leave a transaction open."""
+        del script
+        raise Permanent(f"{self.name} cannot run SQL steps", code="plugin")
+
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        """Fetch all rows of a small result."""
+        return (await self.fetch_page(statement, values)).rows
+
+    @abc.abstractmethod
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        """Fetch rows of a large result, until the values in `large_columns` exceed `max_bytes`."""
+
+    @abc.abstractmethod
+    def open_cursor(self, statement: str, values: Sequence[Any]) -> contextlib.AbstractAsyncContextManager[FetchRows]:
+        """Run a statement in a transaction, and fetch its result bit by bit. `timeout` applies to each fetch."""
+
+    @abc.abstractmethod
+    async def begin_transaction(self, *, read_only: bool) -> None: ...
+
+    @abc.abstractmethod
+    async def end_transaction(self, *, commit: bool) -> None: ...
+
+    async def begin_snapshot(self) -> None:
+        """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
+        raise NotImplementedError
+
+    async def renew_snapshot(self) -> None:
+        """Keep the server from ending the transaction of `begin_snapshot` as idle."""
+        await self.fetch_rows("SELECT 1")
+
+    @abc.abstractmethod
+    async def close(self) -> None:
+        """Close the connection. A statement that is still running is cancelled."""
+
+    def fold_case(self, name: str) -> str:
+        """Return the name by which the database finds a column. Most databases are case-insensitive."""
+        return name.lower()
+
+    @contextlib.asynccontextmanager
+    async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
+        """Commit at the end of the block. An error or a cancellation rolls it back.
+
+        A read-only transaction is always rolled back, because servers allow some changes even there. For example,
+        PostgreSQL 15 lets it delete large objects. A block inside of another one is part of the outer transaction.
+        """
+        if self._in_block:
+            yield
+            return
+        await self.begin_transaction(read_only=read_only)
+        self._in_block = True
+        try:
+            yield
+        except BaseException:
+            with contextlib.suppress(CollectError):
+                await self.end_transaction(commit=False)
+            raise
+        finally:
+            self._in_block = False
+        await self.end_transaction(commit=not read_only)
+
+    def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Run the block in one transaction if that saves round trips. The block must not continue after an error."""
+        return contextlib.nullcontext()
+
+    @contextlib.asynccontextmanager
+    async def savepoint(self, *, keep: bool = True, name: str = "") -> AsyncIterator[None]:
+        """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue.
+
+        `name`: for a block that contains other savepoints, because MySQL cannot nest those of one name.
+        """
+        name = name or ("collect_kept" if keep else "collect_undone")
+        await self.execute(f"SAVEPOINT {name}")
+        try:
+            yield
+        except Permanent:
+            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
+            await self.execute(f"RELEASE SAVEPOINT {name}")
+            raise
+        if not keep:
+            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
+        await self.execute(f"RELEASE SAVEPOINT {name}")
+
+
+D_co = TypeVar("D_co", bound=Database, covariant=True)
+
+
+class DatabaseRole(abc.ABC, Generic[D_co]):
+    """One part of a dialect. It sends its statements through the connection to which it belongs."""
+
+    def __init__(self, db: D_co) -> None:
+        self._db = db
+
+
+class DatabaseCatalog(DatabaseRole[D_co]):
+    """Describes the schemas and tables of a database. It changes nothing."""
+
+    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:  # noqa: ARG002 -- for others
+        """Say why writes to a table cannot be rolled back, with the remedy; "" if they can."""
+        return ""
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:  # noqa: ARG002 -- for others
+        """Return what is equal for one table at all addresses of a running server, and differs for its clones.
+
+        An empty `name` identifies the schema. Only the last value depends on the arguments. The result is empty if it
+        is not known.
+        """
+        return ()
+
+    @abc.abstractmethod
+    async def list_tables(self, schema: str | None) -> Mapping[str, int | None]:
+        """List the tables of a schema with their estimated row counts. `schema` None: the connection's schema."""
+
+    async def list_unreadable_tables(self, schema: str | None) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
+        """List the tables that `list_tables` leaves out because their rows cannot be read, each with the reason."""
+        return {}
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:  # noqa: ARG002 -- for subclasses
+        """Describe one table, or all that a schema holds, with a fixed number of statements. Default: nothing is known.
+
+        A missing schema or table has no definitions.
+        """
+        return Definitions()
+
+    async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
+        """List the tables of all schemas, without the sink's own. Only a dialect with a `default_schema` has it.
+
+        `with_extensions`: include the rows that the user has added to the tables of extensions.
+        """
+        raise NotImplementedError
+
+    async def list_other_schemas(self, schema: str) -> list[str]:  # noqa: ARG002 -- for subclasses
+        """List the other schemas of this database that have tables."""
+        return []
+
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:  # noqa: ARG002 -- for subclasses
+        """Estimate the bytes of the tables whose size the server knows."""
+        return {}
+
+    async def explain_read_only(self, schema: str | None) -> str:  # noqa: ARG002 -- for subclasses
+        """Say why the user cannot create tables in the schema. "": it can, or that is not known."""
+        return ""
+
+    async def survey_schema(self, schema: str | None) -> SchemaSurvey | None:  # noqa: ARG002 -- for subclasses
+        """Look for the sink's state in one statement. None: a database of this system has no schemas."""
+        return None
+
+    @abc.abstractmethod
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        """Describe a table or view, or return None if it does not exist."""
+
+    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
+        """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
+        return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+        """Find the ordinary tables in which a transaction can replace all rows without any effect on other data.
+
+        They have no foreign key in either direction, no trigger, and no generated column.
+        """
+        plain = set()
+        for name in {*names} & {*await self.list_tables(schema)} if names else ():
+            rules = await self.read_write_rules(schema, name)
+            keys = [await self.read_foreign_keys(schema, name, incoming=incoming) for incoming in (True, False)]
+            is_special = rules.generated or any(keys) or await self.read_triggers(schema, name)
+            if not (is_special or await self.explain_missing_rollback(schema, name)):
+                plain.add(name)
+        return plain
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
+        """Read, in one statement, a text that changes with a table's definition. The sink takes None for no table."""
+        return None
+
+    @abc.abstractmethod
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        """Describe the columns of `SELECT * FROM source`."""
+
+    @abc.abstractmethod
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        """Read the rules of a table that exists."""
+
+    @abc.abstractmethod
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        """Read the foreign keys of a table, or with `incoming` those that refer to it.
+
+        Each row is one pair of columns: the key's name, the other table's schema and name, the referring column and the
+        referenced column. The schema is NULL if both tables are in the same one. `ForeignKey.is_partial` may follow.
+        """
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:  # noqa: ARG002 -- for others
+        """Read the name and the code of each enabled trigger of a table, which may be missing."""
+        return ()
+
+    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:  # noqa: ARG002
+        """Read the sequences of a table that do not follow its values by themselves. The table may be missing."""
+        return ()
+
+
+class DatabaseReader(DatabaseRole[D_co]):
+    """Builds the SQL that reads rows exactly and in order, and tells which state of the database they show."""
+
     @abc.abstractmethod
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         """Return the SQL and the parameter that stand for a JSON value when it is compared with `column`."""
@@ -456,63 +695,11 @@ class Database(abc.ABC):
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()
 
-    async def is_standby(self) -> bool:
-        """Check whether the server replays the log of another one. See `Dialect.has_standbys`."""
-        return False
-
     async def explain_hidden_transactions(self) -> str:
         """Say why `find_open_transactions` misses transactions that can commit late; "" if it does not."""
         return ""
 
-    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:  # noqa: ARG002 -- for others
-        """Say why writes to a table cannot be rolled back, with the remedy; "" if they can."""
-        return ""
-
-    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:  # noqa: ARG002 -- for others
-        """Return what is equal for one table at all addresses of a running server, and differs for its clones.
-
-        An empty `name` identifies the schema. Only the last value depends on the arguments. The result is empty if it
-        is not known.
-        """
-        return ()
-
-    @abc.abstractmethod
-    async def execute(self, statement: str, *values: Any) -> None:
-        """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""
-
-    def avoid_lock_waits(self) -> contextlib.AbstractContextManager[None]:
-        """Let the transactions that begin in the block raise Permanent soon, instead of waiting for a lock.
-
-        A reader that waits while it has locked other tables could get the application's transaction into a deadlock.
-        """
-        return contextlib.nullcontext()
-
-    def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
-
-        A later call or the end of the block may then raise an error. So the block must not continue after one.
-        """
-        return contextlib.nullcontext()
-
-    async def mark_targets(self, targets: Sequence[str]) -> None:  # noqa: B027 -- few databases need it
-        """Note that this transaction also writes these targets; see `ConnectionSettings.target`."""
-
-    async def execute_script(self, script: str) -> bool:
-        """Execute a user's statements as they are. Returns False if they leave a transaction open."""
-        del script
-        raise Permanent(f"{self.name} cannot run SQL steps", code="plugin")
-
-    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        """Fetch all rows of a small result."""
-        return (await self.fetch_page(statement, values)).rows
-
-    @abc.abstractmethod
-    async def fetch_page(
-        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
-    ) -> RowPage:
-        """Fetch rows of a large result, until the values in `large_columns` exceed `max_bytes`."""
-
-    async def prefer_index_order(self) -> None:  # noqa: B027 -- most planners need no hint
+    async def prefer_index_order(self) -> None:
         """Make the statements of this transaction read an index in order, where they could also sort."""
 
     async def copy_page(
@@ -525,23 +712,9 @@ class Database(abc.ABC):
         del statement, values, kinds, max_bytes
         return None
 
-    @abc.abstractmethod
-    def open_cursor(self, statement: str, values: Sequence[Any]) -> contextlib.AbstractAsyncContextManager[FetchRows]:
-        """Run a statement in a transaction, and fetch its result bit by bit. `timeout` applies to each fetch."""
-
-    @abc.abstractmethod
-    async def begin_transaction(self, *, read_only: bool) -> None: ...
-
-    @abc.abstractmethod
-    async def end_transaction(self, *, commit: bool) -> None: ...
-
     async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- for others
         """Return why a table cannot be read from a snapshot; "" if it can. `table` is None for a query."""
-        return f"{self.name} has no snapshots"
-
-    async def begin_snapshot(self) -> None:
-        """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
-        raise NotImplementedError
+        return f"{self._db.name} has no snapshots"
 
     async def export_snapshot(self, snapshot_id: str, *, exported: str, connect: Connect) -> None:
         """Offer the snapshot of `begin_snapshot` to other connections, if `exports_snapshots`. Raises SnapshotLost.
@@ -553,10 +726,6 @@ class Database(abc.ABC):
     async def join_snapshot(self, snapshot_id: str, source: str) -> JoinedSnapshot:
         """Find an exported snapshot in order to read `source`, the SQL after FROM. Raises SnapshotLost."""
         raise NotImplementedError
-
-    async def renew_snapshot(self) -> None:
-        """Keep the server from ending the transaction of `begin_snapshot` as idle."""
-        await self.fetch_rows("SELECT 1")
 
     def guard_snapshot_page(self, table: TableName | None) -> contextlib.AbstractAsyncContextManager[None]:  # noqa: ARG002
         """Surround each statement that reads a table in the transaction of `begin_snapshot`. Raises SnapshotLost."""
@@ -578,112 +747,28 @@ class Database(abc.ABC):
         """
         return {}
 
-    @abc.abstractmethod
-    async def close(self) -> None:
-        """Close the connection. A statement that is still running is cancelled."""
-
-    @abc.abstractmethod
-    async def list_tables(self, schema: str | None) -> Mapping[str, int | None]:
-        """List the tables of a schema with their estimated row counts. `schema` None: the connection's schema."""
-
-    async def list_unreadable_tables(self, schema: str | None) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
-        """List the tables that `list_tables` leaves out because their rows cannot be read, each with the reason."""
-        return {}
-
-    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:  # noqa: ARG002 -- for subclasses
-        """Describe one table, or all that a schema holds, with a fixed number of statements. Default: nothing is known.
-
-        A missing schema or table has no definitions.
-        """
-        return Definitions()
-
-    async def survey_tables(self, *, with_extensions: bool = True) -> TableSurvey:
-        """List the tables of all schemas, without the sink's own. Only a dialect with a `default_schema` has it.
-
-        `with_extensions`: include the rows that the user has added to the tables of extensions.
-        """
-        raise NotImplementedError
-
-    async def create_schema(self, schema: str) -> None:
-        """Create a schema if it is missing. Others may do so at the same moment. Needs a `default_schema`."""
-        raise NotImplementedError
-
-    async def list_other_schemas(self, schema: str) -> list[str]:  # noqa: ARG002 -- for subclasses
-        """List the other schemas of this database that have tables."""
-        return []
-
-    async def measure_tables(self, schema: str | None) -> dict[str, int]:  # noqa: ARG002 -- for subclasses
-        """Estimate the bytes of the tables whose size the server knows."""
-        return {}
-
-    def describe_refusal(self, error: Exception) -> str:
-        """Return the reason for the dead letter of a row that the database has refused."""
-        return str(error).removeprefix(f"{self.label}: ") if self.hides_details else str(error)
-
-    async def explain_read_only(self, schema: str | None) -> str:  # noqa: ARG002 -- for subclasses
-        """Say why the user cannot create tables in the schema. "": it can, or that is not known."""
-        return ""
-
-    async def ensure_schema(self, schema: str) -> None:  # noqa: B027 -- on a server, an administrator creates it
-        """Create the schema of a sink if it is missing."""
-
-    async def survey_schema(self, schema: str | None) -> SchemaSurvey | None:  # noqa: ARG002 -- for subclasses
-        """Look for the sink's state in one statement. None: a database of this system has no schemas."""
-        return None
-
-    async def ensure_state_schema(self) -> None:
-        """Create `STATE_SCHEMA` if it is missing."""
-        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(STATE_SCHEMA)}")
-
-    @abc.abstractmethod
-    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        """Describe a table or view, or return None if it does not exist."""
-
-    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
-        """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
-        return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
-
-    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
-        """Find the ordinary tables in which a transaction can replace all rows without any effect on other data.
-
-        They have no foreign key in either direction, no trigger, and no generated column.
-        """
-        plain = set()
-        for name in {*names} & {*await self.list_tables(schema)} if names else ():
-            rules = await self.read_write_rules(schema, name)
-            keys = [await self.read_foreign_keys(schema, name, incoming=incoming) for incoming in (True, False)]
-            is_special = rules.generated or any(keys) or await self.read_triggers(schema, name)
-            if not (is_special or await self.explain_missing_rollback(schema, name)):
-                plain.add(name)
-        return plain
-
     async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
         """Call `digest_table` for several tables. `columns`: by the name of their table."""
-        return {name: await self.digest_table(self.quote_table(schema, name), columns[name]) for name in columns}
+        return {name: await self.digest_table(self._db.quote_table(schema, name), columns[name]) for name in columns}
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:  # noqa: ARG002 -- for others
         """Return a text that changes with the values of these columns of a quoted table, but not their order."""
         return ""
 
-    async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
-        """Read, in one statement, a text that changes with the definition of a table. None: it is not known."""
-        return None
 
-    @abc.abstractmethod
-    async def describe_columns(self, source: str) -> Sequence[Column]:
-        """Describe the columns of `SELECT * FROM source`."""
+class DatabaseEditor(DatabaseRole[D_co]):
+    """Chooses the declarations of columns, and creates and changes schemas and tables."""
 
-    @abc.abstractmethod
-    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        """Read the rules of a table that exists."""
+    async def create_schema(self, schema: str) -> None:
+        """Create a schema if it is missing. Others may do so at the same moment. Needs a `default_schema`."""
+        raise NotImplementedError
 
-    @abc.abstractmethod
-    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
-        """Read the foreign keys of a table, or with `incoming` those that refer to it.
+    async def ensure_schema(self, schema: str) -> None:
+        """Create the schema of a sink if it is missing."""
 
-        Each row is one pair of columns: the key's name, the other table's schema and name, the referring column and the
-        referenced column. The schema is NULL if both tables are in the same one. `ForeignKey.is_partial` may follow.
-        """
+    async def ensure_state_schema(self) -> None:
+        """Create `STATE_SCHEMA` if it is missing."""
+        await self._db.execute(f"CREATE SCHEMA IF NOT EXISTS {self._db.quote_name(STATE_SCHEMA)}")
 
     @abc.abstractmethod
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
@@ -692,93 +777,6 @@ class Database(abc.ABC):
         Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy. Neither are
         NOT NULL and CHECK on the columns `unchecked`; a database that cannot leave these out makes no copy.
         """
-
-    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:  # noqa: ARG002 -- for others
-        """Read the name and the code of each enabled trigger of a table, which may be missing."""
-        return ()
-
-    async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:  # noqa: ARG002
-        """Read the sequences of a table that do not follow its values by themselves. The table may be missing."""
-        return ()
-
-    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
-        """Move a sequence past the values in its column of the quoted table, unless it is there already."""
-        raise NotImplementedError
-
-    async def enforce_constraints(self, *, enabled: bool = True) -> None:  # noqa: B027 -- most databases always do
-        """Turn on the checks that the database omits by default. Call it outside of transactions."""
-
-    async def make_constraints_immediate(self) -> None:  # noqa: B027 -- most databases always do
-        """Check deferred constraints after each statement of this transaction, not at its end."""
-
-    @contextlib.asynccontextmanager
-    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
-        """Let the rows of an INSERT come in any order. Yields whether the caller must check the foreign keys itself.
-
-        Most databases need nothing for that, because they check a statement as a whole.
-        """
-        yield False
-
-    async def execute_together(self, statements: Sequence[SqlCondition]) -> None:
-        """Change several tables within `suspend_foreign_keys`, so that their rows may refer to each other."""
-        for statement in statements:
-            await self.execute(statement.text, *statement.values)
-
-    def build_insert_prefix(self, table: str, columns: str) -> str:
-        """Build the beginning of an INSERT that stores the given values or fails."""
-        return f"INSERT INTO {table} ({columns})"
-
-    async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
-        """Delete rows of these quoted tables only, in one step. Call it through `constraints.delete_together`."""
-        await self.execute_together(
-            [SqlCondition(f"DELETE FROM {table} WHERE {where.text}", where.values) for table, where in rows.items()]  # noqa: S608 -- quoted
-        )
-
-    async def update_rows(
-        self, table: str, key: Sequence[Column], keys: Sequence[Row], columns: Sequence[Column], rows: Sequence[Row]
-    ) -> None:
-        """Set some columns of the rows with these keys. All values are from `encode_column`."""
-        for identity, row in zip(keys, rows, strict=True):
-            where = match_keys(self, key, [identity], self.bind_encoded)
-            assignments = []
-            values = []
-            for column, value in zip(columns, row, strict=True):
-                placeholder, *parameters = ("NULL",) if value is None else self.bind_encoded(column, value)
-                assignments.append(f"{column.quoted} = {placeholder}")
-                values += parameters
-            statement = f"UPDATE {table} SET {', '.join(assignments)} WHERE {where.text}"  # noqa: S608 -- quoted
-            await self.execute(statement, *values, *where.values)
-
-    def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
-        """Build an UPDATE that takes its `values` from the matching rows of an `other` table. All names are quoted."""
-        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
-        return f"UPDATE {table} SET {assignments} FROM {other} WHERE {condition}"  # noqa: S608 -- quoted
-
-    async def delete_one_row(self, table: str, row: Sequence[tuple[Column, Any]]) -> bool:
-        """Delete one of the rows that have these values from `encode_column`. Returns False if there is none."""
-        where = join_and(self._match_value(column, value) for column, value in row)
-        selected = f"SELECT {self._row_address} FROM {table} WHERE {where.text} LIMIT 1"  # noqa: S608 -- quoted
-        if not (rows := await self.fetch_rows(selected, *where.values)):
-            return False
-        await self._delete_found_row(table, where, rows[0])
-        return True
-
-    def _match_value(self, column: Column, value: Any) -> SqlCondition:
-        if value is None:
-            return SqlCondition(f"{column.quoted} {self.null_test}")
-        placeholder, parameter = self.bind_encoded(column, value)
-        return SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
-
-    async def _delete_found_row(self, table: str, where: SqlCondition, address: Row) -> None:
-        """`address`: the row's `_row_address`."""
-        if self.rowid_column:
-            await self.execute(f"DELETE FROM {table} WHERE {self.rowid_column} = {PLACEHOLDER}", *address)  # noqa: S608
-        else:
-            await self.execute(f"DELETE FROM {table} WHERE {where.text} LIMIT 1", *where.values)  # noqa: S608
-
-    @property
-    def _row_address(self) -> str:
-        return self.rowid_column or "1"
 
     @abc.abstractmethod
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
@@ -802,7 +800,9 @@ class Database(abc.ABC):
     def format_column(self, column: Field) -> str:
         """Return the definition of a column from `choose_column` or from the catalogue."""
         assert column.native is not None
-        return f"{self.quote_name(column.name)} {column.native[1]}".rstrip() + ("" if column.nullable else " NOT NULL")
+        return f"{self._db.quote_name(column.name)} {column.native[1]}".rstrip() + (
+            "" if column.nullable else " NOT NULL"
+        )
 
     @abc.abstractmethod
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
@@ -811,13 +811,13 @@ class Database(abc.ABC):
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:  # noqa: ARG002 -- for others
         """Keep other sinks from changing the definition of a table during the block."""
-        async with self.transaction():
+        async with self._db.transaction():
             yield
 
     async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
         """Give a table another name in its schema."""
-        quoted = self.quote_name(self.locate_table(schema, new_name)[1])
-        await self.execute(f"ALTER TABLE {self.quote_table(schema, name)} RENAME TO {quoted}")
+        quoted = self._db.quote_name(self._db.locate_table(schema, new_name)[1])
+        await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, name)} RENAME TO {quoted}")
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
         """Check that a table is no more than its columns, its primary key and its rows, and nothing depends on it."""
@@ -836,28 +836,114 @@ class Database(abc.ABC):
 
     async def share_definition(self, table: str) -> None:
         """Keep the definition of a table as it is until the transaction ends."""
-        await self.execute(f"SELECT 1 FROM {table} LIMIT 0")  # noqa: S608 -- quoted
+        await self._db.execute(f"SELECT 1 FROM {table} LIMIT 0")  # noqa: S608 -- quoted
 
-    def fold_case(self, name: str) -> str:
-        """Return the name by which the database finds a column. Most databases are case-insensitive."""
-        return name.lower()
+
+class DatabaseWriter(DatabaseRole[D_co]):
+    """Encodes values, and inserts, updates and deletes rows."""
+
+    async def mark_targets(self, targets: Sequence[str]) -> None:
+        """Note that this transaction also writes these targets; see `ConnectionSettings.target`."""
+
+    def describe_refusal(self, error: Exception) -> str:
+        """Return the reason for the dead letter of a row that the database has refused."""
+        return str(error).removeprefix(f"{self._db.label}: ") if self._db.hides_details else str(error)
+
+    async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
+        """Move a sequence past the values in its column of the quoted table, unless it is there already."""
+        raise NotImplementedError
+
+    async def enforce_constraints(self, *, enabled: bool = True) -> None:
+        """Turn on the checks that the database omits by default. Call it outside of transactions."""
+
+    async def make_constraints_immediate(self) -> None:
+        """Check deferred constraints after each statement of this transaction, not at its end."""
+
+    @contextlib.asynccontextmanager
+    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
+        """Let the rows of an INSERT come in any order. Yields whether the caller must check the foreign keys itself.
+
+        Most databases need nothing for that, because they check a statement as a whole.
+        """
+        yield False
+
+    async def execute_together(self, statements: Sequence[SqlCondition]) -> None:
+        """Change several tables within `suspend_foreign_keys`, so that their rows may refer to each other."""
+        for statement in statements:
+            await self._db.execute(statement.text, *statement.values)
+
+    def build_insert_prefix(self, table: str, columns: str) -> str:
+        """Build the beginning of an INSERT that stores the given values or fails."""
+        return f"INSERT INTO {table} ({columns})"
+
+    async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
+        """Delete rows of these quoted tables only, in one step. Call it through `constraints.delete_together`."""
+        await self.execute_together(
+            [SqlCondition(f"DELETE FROM {table} WHERE {where.text}", where.values) for table, where in rows.items()]  # noqa: S608 -- quoted
+        )
+
+    async def update_rows(
+        self, table: str, key: Sequence[Column], keys: Sequence[Row], columns: Sequence[Column], rows: Sequence[Row]
+    ) -> None:
+        """Set some columns of the rows with these keys. All values are from `encode_column`."""
+        for identity, row in zip(keys, rows, strict=True):
+            where = match_keys(self._db, key, [identity], self.bind_encoded)
+            assignments = []
+            values = []
+            for column, value in zip(columns, row, strict=True):
+                placeholder, *parameters = ("NULL",) if value is None else self.bind_encoded(column, value)
+                assignments.append(f"{column.quoted} = {placeholder}")
+                values += parameters
+            statement = f"UPDATE {table} SET {', '.join(assignments)} WHERE {where.text}"  # noqa: S608 -- quoted
+            await self._db.execute(statement, *values, *where.values)
+
+    def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
+        """Build an UPDATE that takes its `values` from the matching rows of an `other` table. All names are quoted."""
+        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
+        return f"UPDATE {table} SET {assignments} FROM {other} WHERE {condition}"  # noqa: S608 -- quoted
+
+    async def delete_one_row(self, table: str, row: Sequence[tuple[Column, Any]]) -> bool:
+        """Delete one of the rows that have these values from `encode_column`. Returns False if there is none."""
+        where = join_and(self._match_value(column, value) for column, value in row)
+        selected = f"SELECT {self._row_address} FROM {table} WHERE {where.text} LIMIT 1"  # noqa: S608 -- quoted
+        if not (rows := await self._db.fetch_rows(selected, *where.values)):
+            return False
+        await self._delete_found_row(table, where, rows[0])
+        return True
+
+    def _match_value(self, column: Column, value: Any) -> SqlCondition:
+        if value is None:
+            return SqlCondition(f"{column.quoted} {self._db.null_test}")
+        placeholder, parameter = self.bind_encoded(column, value)
+        return SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
+
+    async def _delete_found_row(self, table: str, where: SqlCondition, address: Row) -> None:
+        """`address`: the row's `_row_address`."""
+        if self._db.rowid_column:
+            await self._db.execute(f"DELETE FROM {table} WHERE {self._db.rowid_column} = {PLACEHOLDER}", *address)  # noqa: S608
+        else:
+            await self._db.execute(f"DELETE FROM {table} WHERE {where.text} LIMIT 1", *where.values)  # noqa: S608
+
+    @property
+    def _row_address(self) -> str:
+        return self._db.rowid_column or "1"
 
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
         """Build the end of an INSERT that updates the row with the same key instead, if there is one."""
-        updated = [self.quote_name(name) for name in columns if name not in key]
+        updated = [self._db.quote_name(name) for name in columns if name not in key]
         action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
-        return f"ON CONFLICT ({self.quote_columns(key)}) DO {action}"
+        return f"ON CONFLICT ({self._db.quote_columns(key)}) DO {action}"
 
     def build_changing_upsert_clause(
         self, schema: str | None, table: str, columns: Sequence[str], key: Sequence[str]
     ) -> str:
         """Build an upsert clause that leaves an equal row alone, so that no trigger fires. `table` is not quoted."""
-        _, table = self.locate_table(schema, table)
+        _, table = self._db.locate_table(schema, table)
         clause = self.build_upsert_clause(columns, key)
-        updated = [self.quote_name(name) for name in columns if name not in key]
+        updated = [self._db.quote_name(name) for name in columns if name not in key]
         if not updated or table.lower() == "excluded":
             return clause
-        stored = [f"{self.quote_name(table)}.{name}" for name in updated]
+        stored = [f"{self._db.quote_name(table)}.{name}" for name in updated]
         condition = self.build_row_difference(stored, [f"excluded.{name}" for name in updated])
         return f"{clause} WHERE {condition}" if condition else clause
 
@@ -868,7 +954,7 @@ class Database(abc.ABC):
     async def upsert_row(self, table: str, row: Mapping[str, Any], key: Sequence[str]) -> None:
         """Insert or update one row of a table of the sink's own, whose column names need no quotes."""
         insert = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(PLACEHOLDER * len(row))})"  # noqa: S608
-        await self.execute(f"{insert} {self.build_upsert_clause([*row], key)}", *row.values())
+        await self._db.execute(f"{insert} {self.build_upsert_clause([*row], key)}", *row.values())
 
     @abc.abstractmethod
     async def insert_rows(
@@ -889,7 +975,7 @@ class Database(abc.ABC):
 
     def match_encoded_keys(self, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> SqlCondition:
         """Select the rows that have one of many keys. Each key has a value from `encode_column` for each column."""
-        return match_keys(self, columns, keys, self.bind_encoded)
+        return match_keys(self._db, columns, keys, self.bind_encoded)
 
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """Tell whether the values of a field go to `encode_column` without being converted to the column's type."""
@@ -938,50 +1024,6 @@ class Database(abc.ABC):
     def explain_refusal(self, value: Any) -> str:  # noqa: ARG002 -- for others
         """Return why no column can hold this value. Returns "" if the value can be stored."""
         return ""
-
-    @contextlib.asynccontextmanager
-    async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
-        """Commit at the end of the block. An error or a cancellation rolls it back.
-
-        A read-only transaction is always rolled back, because servers allow some changes even there. For example,
-        PostgreSQL 15 lets it delete large objects. A block inside of another one is part of the outer transaction.
-        """
-        if self._in_block:
-            yield
-            return
-        await self.begin_transaction(read_only=read_only)
-        self._in_block = True
-        try:
-            yield
-        except BaseException:
-            with contextlib.suppress(CollectError):
-                await self.end_transaction(commit=False)
-            raise
-        finally:
-            self._in_block = False
-        await self.end_transaction(commit=not read_only)
-
-    def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Run the block in one transaction if that saves round trips. The block must not continue after an error."""
-        return contextlib.nullcontext()
-
-    @contextlib.asynccontextmanager
-    async def savepoint(self, *, keep: bool = True, name: str = "") -> AsyncIterator[None]:
-        """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue.
-
-        `name`: for a block that contains other savepoints, because MySQL cannot nest those of one name.
-        """
-        name = name or ("collect_kept" if keep else "collect_undone")
-        await self.execute(f"SAVEPOINT {name}")
-        try:
-            yield
-        except Permanent:
-            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
-            await self.execute(f"RELEASE SAVEPOINT {name}")
-            raise
-        if not keep:
-            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
-        await self.execute(f"RELEASE SAVEPOINT {name}")
 
 
 def group_rows(rows: Iterable[Row]) -> Mapping[Any, list[Row]]:
@@ -1039,7 +1081,9 @@ def match_keys(
     return join_or(
         join_and(
             SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
-            for column, (placeholder, parameter) in zip(columns, map(bind or db.bind_value, columns, key), strict=True)
+            for column, (placeholder, parameter) in zip(
+                columns, map(bind or db.reader.bind_value, columns, key), strict=True
+            )
         )
         for key in keys
     )

@@ -64,6 +64,11 @@ class ServerDatabase(Database):
         """How it connects, for another program that must reach the same server."""
         return self._settings
 
+    @property
+    def lock_wait(self) -> float:
+        """Seconds that a statement waits for a lock."""
+        return self._lock_wait
+
     async def use_pool(self, pool: ConnectionPool) -> Self:
         """Borrow connections instead of opening one. A sink gives its connection back after each transaction."""
         self._pool = pool

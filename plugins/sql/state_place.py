@@ -26,7 +26,7 @@ class StatePlace(NamedTuple):
         return db.quote_table(self.schema, name + self.suffix)
 
     async def has_table(self, db: Database, name: str) -> bool:
-        return await db.read_table_version(self.schema, name + self.suffix) is not None
+        return await db.catalog.read_table_version(self.schema, name + self.suffix) is not None
 
 
 async def locate_state(db: Database, schema: str | None) -> StatePlace:
@@ -35,7 +35,7 @@ async def locate_state(db: Database, schema: str | None) -> StatePlace:
     A sink with qualified names shares the state tables of the default schema.
     """
     schema, _ = db.locate_table(schema, "")
-    survey = await db.survey_schema(schema)
+    survey = await db.catalog.survey_schema(schema)
     if survey is None:
         return StatePlace(schema)
     suffix = "" if survey.is_default else _build_suffix(survey.name)

@@ -18,6 +18,7 @@ from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
 from plugins.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
 from plugins.sql.database import ALIAS, Database
+from plugins.sql.legacy_dialect import supply_roles
 from plugins.tls import load_tls_files
 
 ENTRY_POINTS = "collect_node.sql_dialects"
@@ -270,7 +271,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""
-        return self.url.dialect.create_database(self)
+        return supply_roles(self.url.dialect.create_database(self))
 
 
 class _NamedContext(ssl.SSLContext):

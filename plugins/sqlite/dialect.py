@@ -36,6 +36,10 @@ from plugins.sql.database import (
     ChangeCounter,
     Column,
     Database,
+    DatabaseCatalog,
+    DatabaseEditor,
+    DatabaseReader,
+    DatabaseWriter,
     FetchRows,
     Row,
     RowPage,
@@ -110,7 +114,7 @@ _UNUSABLE_CODES = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_READONLY", "SQLITE
 
 
 class Sqlite(Database):
-    """Call `connect` first. `label`: the path as the user wrote it. `writes`: create the file if it is missing."""
+    """A connection to a file. `label`: the path as the user wrote it. `writes`: create the file if it is missing."""
 
     name = "SQLite"
     enforces_foreign_keys = False
@@ -121,21 +125,285 @@ class Sqlite(Database):
 
     def __init__(self, file: Path, label: str, timeout: float, *, writes: bool = False) -> None:
         self.label = label
-        self._file = file
+        self.file = file
         self._timeout = timeout
         self._writes = writes
         self._mutex = threading.Lock()  # a cancelled statement takes a moment to end in its thread
         self._deadline = math.inf
-        self._db: sqlite3.Connection | None = None
+        self._connection: sqlite3.Connection | None = None
         self._thread: ThreadPoolExecutor | None = ThreadPoolExecutor(1)
         """In a shared pool, writers that wait for the file would leave no thread for the writer that holds it."""
+        self.catalog = SqliteCatalog(self)
+        self.reader = SqliteReader(self)
+        self.editor = SqliteEditor(self)
+        self.writer = SqliteWriter(self)
 
     async def connect(self) -> Self:
-        if not self._writes and not self._file.is_file():
+        if not self._writes and not self.file.is_file():
             raise Permanent(f"{self.label}: no such file; check the path and the root", code="source-missing")
         await asyncio.to_thread(self._open_file)
         return self
 
+    async def execute(self, statement: str, *values: Any) -> None:
+        await self.run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).close())
+
+    async def execute_script(self, script: str) -> bool:
+        def execute_statements(db: sqlite3.Connection) -> bool:
+            db.set_authorizer(_authorize_script)
+            try:
+                db.executescript(script)
+            except sqlite3.DatabaseError as error:
+                if not re.match("not authorized|authorization denied", str(error)):
+                    raise
+                reason = "a step cannot use ATTACH, VACUUM INTO, extensions or most PRAGMA statements"
+                raise Permanent(f"{self.label}: {error}; {reason}", code="permission") from None
+            return not db.in_transaction
+
+        return await self.run_in_thread(execute_statements)
+
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        return await self.run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).fetchall())
+
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        return await self.run_in_thread(
+            lambda db: _fetch_page(db, statement.replace(PLACEHOLDER, "?"), values, max_bytes)
+        )
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        cursor = await self.run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values))
+
+        def fetch_rows(count: int, db: sqlite3.Connection) -> RowPage:
+            with _allow_invalid_text(db):
+                rows = cursor.fetchmany(count)
+            _, is_plain = _inspect_rows(rows)
+            return RowPage(rows, has_invalid_text=not is_plain, has_python_values=not is_plain)
+
+        try:
+            yield lambda count: self.run_in_thread(functools.partial(fetch_rows, count))
+        finally:
+            await self.run_in_thread(lambda _: cursor.close())
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        if not read_only:  # a single statement already reads a consistent snapshot
+            await self.execute("BEGIN IMMEDIATE")
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        await self.run_in_thread(lambda db: db.commit() if commit else db.rollback())
+
+    async def begin_snapshot(self) -> None:
+        await self.run_trusted("BEGIN")
+        await self.fetch_rows("SELECT 1 FROM sqlite_master LIMIT 1")
+
+    async def run_trusted(self, statement: str) -> Sequence[Row]:
+        """Run a statement of a source that the queries of users may not run."""
+
+        def run_statement(db: sqlite3.Connection) -> Sequence[Row]:
+            db.set_authorizer(None)
+            try:
+                return db.execute(statement).fetchall()
+            finally:
+                db.set_authorizer(_authorize_reader)
+
+        return await self.run_in_thread(run_statement)
+
+    async def close(self) -> None:
+        self._interrupt_statement()
+        self._thread = None  # it ends after its last statement
+        await asyncio.to_thread(self._close_file)
+
+    async def run_in_thread(self, operation: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_under_lock, operation)
+        except asyncio.CancelledError:
+            self._interrupt_statement()
+            raise
+
+    def _interrupt_statement(self) -> None:
+        """End the statement that runs in a thread."""
+        if self._connection is not None:
+            self._connection.interrupt()
+
+    def _run_under_lock(self, operation: Callable[[sqlite3.Connection], T]) -> T:
+        with self._mutex, self._translate_errors():
+            if self._connection is None:
+                raise Permanent("the connection was closed before the statement began", code="plugin")
+            self._deadline = time.monotonic() + self._timeout
+            return operation(self._connection)
+
+    def _open_file(self) -> None:
+        with self._translate_errors():
+            if self._writes:
+                self.file.parent.mkdir(parents=True, exist_ok=True)
+            mode = "rwc" if self._writes else "ro"
+            db = sqlite3.connect(
+                f"{to_sqlite_uri(self.file)}?mode={mode}",
+                uri=True,
+                timeout=BUSY_TIMEOUT,
+                isolation_level=None,
+                check_same_thread=False,
+            )
+            # SQLite takes no descriptor, and follows links. So ask it which file it has opened.
+            if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self.file:
+                db.close()
+                raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
+            configure_sqlite(db)
+            db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
+            if not self._writes:
+                db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
+                db.execute("PRAGMA trusted_schema = OFF")
+                db.create_function("collect_digest", -1, _digest_values, deterministic=True)
+            db.set_authorizer(_authorize_writer if self._writes else _authorize_reader)
+            self._connection = db
+
+    def _close_file(self) -> None:
+        with self._mutex:
+            if self._connection is not None:
+                self._connection.close()
+                self._connection = None
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Turn errors of SQLite into errors that name the remedy."""
+        try:
+            yield
+        except (sqlite3.Error, OSError) as error:
+            raise self._translate_error(error) from error
+
+    def _translate_error(self, error: Exception) -> CollectError:
+        text = f"{self.label}: {error}"
+        code = getattr(error, "sqlite_errorname", "")
+        if code == "SQLITE_READONLY_DBMOVED":
+            text = f"{self.label}: records that this run committed are missing: the file was deleted"
+            return Retryable(text, code="sink-lost")
+        if code.startswith(_BUSY_CODES):
+            return build_lock_wait_error(f"{text}; another program has locked the file")
+        if code.startswith("SQLITE_FULL"):
+            return Retryable(f"{text}; free some space", code="disk-full")
+        if code == "SQLITE_INTERRUPT":
+            remedy = "raise timeout, or create an index on the columns of key and range"
+            return Permanent(f"{text} after {self._timeout:g} s; {remedy}", code="timeout")
+        if code == "SQLITE_TOOBIG":
+            return Permanent(f"{self.label}: a row is longer than {MAX_ROW_BYTES} bytes", code="refused")
+        if isinstance(error, sqlite3.IntegrityError):
+            return Permanent(text, code="refused")
+        if code.startswith("SQLITE_IOERR") or isinstance(error, OSError):
+            return Retryable(text, code="io")
+        if str(error).startswith("no such table"):
+            return Permanent(text, code="source-missing")
+        return Permanent(text, code="unusable" if code.startswith(_UNUSABLE_CODES) else "query")
+
+
+class SqliteCatalog(DatabaseCatalog[Sqlite]):
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        """Leave out the internal tables of virtual tables, and those of `list_unreadable_tables`."""
+        rows = await self._db.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
+        hidden = {name for table in await self._list_virtual_tables() for name in table.iter_shadow_tables()}
+        hidden.update(map(str.lower, await self.list_unreadable_tables(schema)))
+        names = (name for (name,) in rows if not name.startswith(("sqlite_", INTERNAL_PREFIX)))
+        return {name: None for name in names if name.lower() not in hidden}
+
+    async def list_unreadable_tables(self, schema: str | None) -> dict[str, str]:
+        reasons = {}
+        for table in await self._list_virtual_tables():
+            if table.is_contentless:
+                reasons[table.name] = "a full-text index without content"
+                continue
+            try:
+                await self.describe_columns(self._db.quote_name(table.name))
+            except Permanent as error:
+                if not (missing := re.search(r"(?:no such module|(?:no such|unknown) tokenizer): (.*)", str(error))):
+                    continue  # the table fails when it is read
+                reasons[table.name] = f"needs the SQLite extension {missing[1]}"
+        return reasons
+
+    async def _list_virtual_tables(self) -> list[VirtualTable]:
+        rows = await self._db.fetch_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table' AND rootpage = 0")
+        return [table for name, definition in rows if (table := parse_virtual_table(name, definition))]
+
+    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
+        return await read_definitions(self._db, table)
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        entry = f"SELECT rootpage > 0 FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
+        if not (is_stored := await self._db.fetch_rows(entry, name)):
+            return None
+        source = self._db.quote_name(name)
+        described = await self._db.fetch_rows(f"PRAGMA table_xinfo({source})")
+        not_null = {column: bool(strict) for _, column, _, strict, *_ in described}
+        listed = await self._db.fetch_rows(f"PRAGMA index_list({source})")
+        collated = await self._db.fetch_rows(
+            f"SELECT 1 FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql LIKE '%collate%'", name
+        )
+        indexes = []
+        can_sort_by_key = True
+        for _, index, unique, origin, partial in listed:
+            parts = [
+                row[2:5]
+                for row in await self._db.fetch_rows(f"PRAGMA index_xinfo({self._db.quote_name(index)})")
+                if row[5]
+            ]
+            names = tuple(part for part, _, _ in parts)
+            if not {collation.upper() for _, _, collation in parts} <= _COLLATIONS:
+                can_sort_by_key = can_sort_by_key and origin != "pk"
+            elif not partial and None not in names:
+                descending = tuple(part for part, downwards, _ in parts if downwards)
+                collations = tuple((part, self._db.quote_name(collation)) for part, _, collation in parts if collated)
+                indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
+        columns = {column.name: column for column in await self.describe_columns(source)}
+        for _, column, declaration, *_ in described:
+            if column in columns:
+                columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
+        declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
+        if _has_rowid_key(described, listed):
+            columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
+        elif not (len(key) == 1 and can_sort_by_key) and is_stored[0][0]:  # a virtual table may not seek by rowid
+            is_shadowed = ROWID in map(str.lower, columns)
+            key = [ROWID] if not is_shadowed and await self._has_rowid(source) else key
+        return TableSchema(columns=columns, key=tuple(key), declared_key=tuple(declared_key), indexes=indexes)
+
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        described = await self._db.run_in_thread(lambda db: db.execute(f"SELECT * FROM {source} LIMIT 0").description)
+        names = [(name, self._db.quote_name(name)) for name, *_ in described]
+        return [Column(name=name, quoted=quoted, select=quoted, inferred=True) for name, quoted in names]
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        rows = await self._db.fetch_rows(f"SELECT sql FROM sqlite_master WHERE name = {PLACEHOLDER}", name)
+        return str(rows[0][0]) if rows else None
+
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        columns = await self._db.fetch_rows(f"PRAGMA table_xinfo({self._db.quote_name(name)})")
+        indexes = await self._db.fetch_rows(f"PRAGMA index_list({self._db.quote_name(name)})")
+        has_rowid_key = _has_rowid_key(columns, indexes)  # it counts itself, and is unique without an index
+        rows = [
+            (column, not_null, default is not None or (key and has_rowid_key), hidden > 1, False)
+            for _, column, _, not_null, default, key, hidden in columns
+        ]
+        triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
+        return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("parent", "child") if incoming else ("child", "parent")
+        return await self._db.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), name)
+
+    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
+        triggers = (
+            f"SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {PLACEHOLDER} COLLATE NOCASE"
+        )
+        return await self._db.fetch_rows(triggers, name)
+
+    async def _has_rowid(self, source: str) -> bool:
+        """Check whether the table was made without `WITHOUT ROWID`."""
+        try:
+            await self._db.fetch_rows(f"SELECT {ROWID} FROM {source} LIMIT 0")
+        except Permanent:
+            return False
+        return True
+
+
+class SqliteReader(DatabaseReader[Sqlite]):
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         return PLACEHOLDER, value
 
@@ -173,112 +441,13 @@ class Sqlite(Database):
             digest = f"collect_digest({digest}, {', '.join(part for _, part in group)})"
         return Column(name="", quoted=digest, select=digest)
 
-    async def execute(self, statement: str, *values: Any) -> None:
-        await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).close())
-
-    async def execute_script(self, script: str) -> bool:
-        def execute_statements(db: sqlite3.Connection) -> bool:
-            db.set_authorizer(_authorize_script)
-            try:
-                db.executescript(script)
-            except sqlite3.DatabaseError as error:
-                if not re.match("not authorized|authorization denied", str(error)):
-                    raise
-                reason = "a step cannot use ATTACH, VACUUM INTO, extensions or most PRAGMA statements"
-                raise Permanent(f"{self.label}: {error}; {reason}", code="permission") from None
-            return not db.in_transaction
-
-        return await self._run_in_thread(execute_statements)
-
-    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        return await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).fetchall())
-
-    async def fetch_page(
-        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
-    ) -> RowPage:
-        return await self._run_in_thread(
-            lambda db: _fetch_page(db, statement.replace(PLACEHOLDER, "?"), values, max_bytes)
-        )
-
-    @contextlib.asynccontextmanager
-    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
-        cursor = await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values))
-
-        def fetch_rows(count: int, db: sqlite3.Connection) -> RowPage:
-            with _allow_invalid_text(db):
-                rows = cursor.fetchmany(count)
-            _, is_plain = _inspect_rows(rows)
-            return RowPage(rows, has_invalid_text=not is_plain, has_python_values=not is_plain)
-
-        try:
-            yield lambda count: self._run_in_thread(functools.partial(fetch_rows, count))
-        finally:
-            await self._run_in_thread(lambda _: cursor.close())
-
-    async def begin_transaction(self, *, read_only: bool) -> None:
-        if not read_only:  # a single statement already reads a consistent snapshot
-            await self.execute("BEGIN IMMEDIATE")
-
-    async def end_transaction(self, *, commit: bool) -> None:
-        await self._run_in_thread(lambda db: db.commit() if commit else db.rollback())
-
     async def explain_missing_snapshot(self, table: TableName | None) -> str:
-        [[mode]] = await self._run_trusted("PRAGMA journal_mode")
+        [[mode]] = await self._db.run_trusted("PRAGMA journal_mode")
         remedy = "run PRAGMA journal_mode = WAL on it"
-        return "" if mode == "wal" else f"a snapshot would have blocked the writers of {self.label}; {remedy}"
-
-    async def begin_snapshot(self) -> None:
-        await self._run_trusted("BEGIN")
-        await self.fetch_rows("SELECT 1 FROM sqlite_master LIMIT 1")
+        return "" if mode == "wal" else f"a snapshot would have blocked the writers of {self._db.label}; {remedy}"
 
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
-        return {"": digest_file_versions(self._file, "-wal")}
-
-    async def _run_trusted(self, statement: str) -> Sequence[Row]:
-        """Run a statement of a source that the queries of users may not run."""
-
-        def run_statement(db: sqlite3.Connection) -> Sequence[Row]:
-            db.set_authorizer(None)
-            try:
-                return db.execute(statement).fetchall()
-            finally:
-                db.set_authorizer(_authorize_reader)
-
-        return await self._run_in_thread(run_statement)
-
-    async def close(self) -> None:
-        self._interrupt_statement()
-        self._thread = None  # it ends after its last statement
-        await asyncio.to_thread(self._close_file)
-
-    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
-        """Leave out the internal tables of virtual tables, and those of `list_unreadable_tables`."""
-        rows = await self.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
-        hidden = {name for table in await self._list_virtual_tables() for name in table.iter_shadow_tables()}
-        hidden.update(map(str.lower, await self.list_unreadable_tables(schema)))
-        names = (name for (name,) in rows if not name.startswith(("sqlite_", INTERNAL_PREFIX)))
-        return {name: None for name in names if name.lower() not in hidden}
-
-    async def list_unreadable_tables(self, schema: str | None) -> dict[str, str]:
-        reasons = {}
-        for table in await self._list_virtual_tables():
-            if table.is_contentless:
-                reasons[table.name] = "a full-text index without content"
-                continue
-            try:
-                await self.describe_columns(self.quote_name(table.name))
-            except Permanent as error:
-                if not (missing := re.search(r"(?:no such module|(?:no such|unknown) tokenizer): (.*)", str(error))):
-                    continue  # the table fails when it is read
-                reasons[table.name] = f"needs the SQLite extension {missing[1]}"
-        return reasons
-
-    async def _list_virtual_tables(self) -> list[VirtualTable]:
-        rows = await self.fetch_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table' AND rootpage = 0")
-        return [table for name, definition in rows if (table := parse_virtual_table(name, definition))]
-
-    async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
-        return await read_definitions(self, table)
+        return {"": digest_file_versions(self._db.file, "-wal")}
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
         def digest_rows(db: sqlite3.Connection) -> str:
@@ -289,53 +458,10 @@ class Sqlite(Database):
                     checksum += zlib.crc32(ascii(row).encode())
             return str(checksum)
 
-        return await self._run_in_thread(digest_rows)
+        return await self._db.run_in_thread(digest_rows)
 
-    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        entry = f"SELECT rootpage > 0 FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
-        if not (is_stored := await self.fetch_rows(entry, name)):
-            return None
-        source = self.quote_name(name)
-        described = await self.fetch_rows(f"PRAGMA table_xinfo({source})")
-        not_null = {column: bool(strict) for _, column, _, strict, *_ in described}
-        listed = await self.fetch_rows(f"PRAGMA index_list({source})")
-        collated = await self.fetch_rows(
-            f"SELECT 1 FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql LIKE '%collate%'", name
-        )
-        indexes = []
-        can_sort_by_key = True
-        for _, index, unique, origin, partial in listed:
-            parts = [
-                row[2:5] for row in await self.fetch_rows(f"PRAGMA index_xinfo({self.quote_name(index)})") if row[5]
-            ]
-            names = tuple(part for part, _, _ in parts)
-            if not {collation.upper() for _, _, collation in parts} <= _COLLATIONS:
-                can_sort_by_key = can_sort_by_key and origin != "pk"
-            elif not partial and None not in names:
-                descending = tuple(part for part, downwards, _ in parts if downwards)
-                collations = tuple((part, self.quote_name(collation)) for part, _, collation in parts if collated)
-                indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
-        columns = {column.name: column for column in await self.describe_columns(source)}
-        for _, column, declaration, *_ in described:
-            if column in columns:
-                columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
-        declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
-        if _has_rowid_key(described, listed):
-            columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
-        elif not (len(key) == 1 and can_sort_by_key) and is_stored[0][0]:  # a virtual table may not seek by rowid
-            is_shadowed = ROWID in map(str.lower, columns)
-            key = [ROWID] if not is_shadowed and await self._has_rowid(source) else key
-        return TableSchema(columns=columns, key=tuple(key), declared_key=tuple(declared_key), indexes=indexes)
 
-    async def describe_columns(self, source: str) -> Sequence[Column]:
-        described = await self._run_in_thread(lambda db: db.execute(f"SELECT * FROM {source} LIMIT 0").description)
-        names = [(name, self.quote_name(name)) for name, *_ in described]
-        return [Column(name=name, quoted=quoted, select=quoted, inferred=True) for name, quoted in names]
-
-    async def read_table_version(self, schema: str | None, name: str) -> str | None:
-        rows = await self.fetch_rows(f"SELECT sql FROM sqlite_master WHERE name = {PLACEHOLDER}", name)
-        return str(rows[0][0]) if rows else None
-
+class SqliteEditor(DatabaseEditor[Sqlite]):
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
         return sqlite_types.choose_column(field)
 
@@ -344,11 +470,11 @@ class Sqlite(Database):
         statement = (
             f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql NOT NULL ORDER BY type <> 'table'"
         )
-        definition, *attached = (sql for (sql,) in await self.fetch_rows(statement, name))
-        target = self.quote_name(name)
-        generated = (await self.read_write_rules(schema, name)).generated
-        listed = self.quote_columns(column for column in table.columns if column not in generated)
-        await self.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
+        definition, *attached = (sql for (sql,) in await self._db.fetch_rows(statement, name))
+        target = self._db.quote_name(name)
+        generated = (await self._db.catalog.read_write_rules(schema, name)).generated
+        listed = self._db.quote_columns(column for column in table.columns if column not in generated)
+        await self._db.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
         statements = [
             f"DROP TABLE {target}",
             self._edit_definition(definition, change),
@@ -356,75 +482,56 @@ class Sqlite(Database):
             "DROP TABLE _collect_rebuilt",
             *attached,
         ]
-        await self._run_in_thread(lambda db: _rebuild_table(db, statements))
+        await self._db.run_in_thread(lambda db: _rebuild_table(db, statements))
 
     def _edit_definition(self, definition: str, change: TableChange) -> str:
         """Change a CREATE TABLE statement of the sink's own making."""
-        new = {self.quote_name(column.name): self.format_column(column) for column in change.columns}
+        new = {self._db.quote_name(column.name): self.format_column(column) for column in change.columns}
         head = _CREATE_TABLE.match(definition)
         start = head.end() if head else 0
         body = _COLUMN.sub(lambda old: new.pop(old[1], old[0]), definition[start:])
         if change.key is not None:
-            key = f", PRIMARY KEY ({self.quote_columns(change.key)})" if change.key else ""
+            key = f", PRIMARY KEY ({self._db.quote_columns(change.key)})" if change.key else ""
             body = _PRIMARY_KEY.sub("", body).removesuffix(")") + f"{key})"
         if new:
             raise Permanent(
-                f"{self.label}: the column {next(iter(new))} was declared by another program", code="column"
+                f"{self._db.label}: the column {next(iter(new))} was declared by another program", code="column"
             )
         return definition[:start] + body
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:
         """Turn foreign keys off. They would delete the rows of other tables when `alter_table` drops this one."""
-        [[enforced]] = await self.fetch_rows("PRAGMA foreign_keys")
-        await self.execute("PRAGMA foreign_keys = 0")
+        [[enforced]] = await self._db.fetch_rows("PRAGMA foreign_keys")
+        await self._db.execute("PRAGMA foreign_keys = 0")
         try:
-            async with self.transaction():
+            async with self._db.transaction():
                 yield
         finally:
-            await self.execute(f"PRAGMA foreign_keys = {enforced:d}")
-
-    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        columns = await self.fetch_rows(f"PRAGMA table_xinfo({self.quote_name(name)})")
-        indexes = await self.fetch_rows(f"PRAGMA index_list({self.quote_name(name)})")
-        has_rowid_key = _has_rowid_key(columns, indexes)  # it counts itself, and is unique without an index
-        rows = [
-            (column, not_null, default is not None or (key and has_rowid_key), hidden > 1, False)
-            for _, column, _, not_null, default, key, hidden in columns
-        ]
-        triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
-        return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
-
-    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
-        own, other = ("parent", "child") if incoming else ("child", "parent")
-        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), name)
+            await self._db.execute(f"PRAGMA foreign_keys = {enforced:d}")
 
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Copy the foreign keys too. The connections that write into the copy do not enforce them."""
         statement = f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql IS NOT NULL ORDER BY rowid"
-        async with self.transaction():
-            for number, (definition,) in enumerate(await self.fetch_rows(statement, name)):
+        async with self._db.transaction():
+            for number, (definition,) in enumerate(await self._db.fetch_rows(statement, name)):
                 if head := _CREATE_TABLE.match(definition):
-                    await self.execute(f"CREATE TABLE {self.quote_name(copy)} {definition[head.end() :]}")
+                    await self._db.execute(f"CREATE TABLE {self._db.quote_name(copy)} {definition[head.end() :]}")
                 elif head := _CREATE_UNIQUE.match(definition):
-                    index = f"{self.quote_name(f'{copy}_{number}')} ON {self.quote_name(copy)}"
-                    await self.execute(f"CREATE UNIQUE INDEX {index} {definition[head.end() :]}")
+                    index = f"{self._db.quote_name(f'{copy}_{number}')} ON {self._db.quote_name(copy)}"
+                    await self._db.execute(f"CREATE UNIQUE INDEX {index} {definition[head.end() :]}")
 
+
+class SqliteWriter(DatabaseWriter[Sqlite]):
     async def enforce_constraints(self, *, enabled: bool = True) -> None:
-        await self.execute(f"PRAGMA foreign_keys = {enabled:d}")
+        await self._db.execute(f"PRAGMA foreign_keys = {enabled:d}")
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
         """Leave the check to the caller. The pragma also ends with the transaction."""
-        await self.execute("PRAGMA defer_foreign_keys = 1")
+        await self._db.execute("PRAGMA defer_foreign_keys = 1")
         yield True
-        await self.execute("PRAGMA defer_foreign_keys = 0")
-
-    async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
-        triggers = (
-            f"SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {PLACEHOLDER} COLLATE NOCASE"
-        )
-        return await self.fetch_rows(triggers, name)
+        await self._db.execute("PRAGMA defer_foreign_keys = 0")
 
     def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Compare the types too, because 1 equals 1.0. A row value has at most 2,000 parts."""
@@ -438,9 +545,9 @@ class Sqlite(Database):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        into = self.build_insert_prefix(self.quote_name(table), self.quote_columns(columns))
+        into = self.build_insert_prefix(self._db.quote_name(table), self._db.quote_columns(columns))
         statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
-        await self._run_in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
+        await self._db.run_in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
 
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         classes = set(map(type, values))
@@ -464,95 +571,6 @@ class Sqlite(Database):
 
     def can_store_special(self, target: Type, value: Any) -> bool:
         return not (isinstance(value, float) and math.isnan(value))
-
-    async def _has_rowid(self, source: str) -> bool:
-        """Check whether the table was made without `WITHOUT ROWID`."""
-        try:
-            await self.fetch_rows(f"SELECT {ROWID} FROM {source} LIMIT 0")
-        except Permanent:
-            return False
-        return True
-
-    async def _run_in_thread(self, operation: Callable[[sqlite3.Connection], T]) -> T:
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_under_lock, operation)
-        except asyncio.CancelledError:
-            self._interrupt_statement()
-            raise
-
-    def _interrupt_statement(self) -> None:
-        """End the statement that runs in a thread."""
-        if self._db is not None:
-            self._db.interrupt()
-
-    def _run_under_lock(self, operation: Callable[[sqlite3.Connection], T]) -> T:
-        with self._mutex, self._translate_errors():
-            if self._db is None:
-                raise Permanent("the connection was closed before the statement began", code="plugin")
-            self._deadline = time.monotonic() + self._timeout
-            return operation(self._db)
-
-    def _open_file(self) -> None:
-        with self._translate_errors():
-            if self._writes:
-                self._file.parent.mkdir(parents=True, exist_ok=True)
-            mode = "rwc" if self._writes else "ro"
-            db = sqlite3.connect(
-                f"{to_sqlite_uri(self._file)}?mode={mode}",
-                uri=True,
-                timeout=BUSY_TIMEOUT,
-                isolation_level=None,
-                check_same_thread=False,
-            )
-            # SQLite takes no descriptor, and follows links. So ask it which file it has opened.
-            if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
-                db.close()
-                raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
-            configure_sqlite(db)
-            db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
-            if not self._writes:
-                db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
-                db.execute("PRAGMA trusted_schema = OFF")
-                db.create_function("collect_digest", -1, _digest_values, deterministic=True)
-            db.set_authorizer(_authorize_writer if self._writes else _authorize_reader)
-            self._db = db
-
-    def _close_file(self) -> None:
-        with self._mutex:
-            if self._db is not None:
-                self._db.close()
-                self._db = None
-
-    @contextlib.contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        """Turn errors of SQLite into errors that name the remedy."""
-        try:
-            yield
-        except (sqlite3.Error, OSError) as error:
-            raise self._translate_error(error) from error
-
-    def _translate_error(self, error: Exception) -> CollectError:
-        text = f"{self.label}: {error}"
-        code = getattr(error, "sqlite_errorname", "")
-        if code == "SQLITE_READONLY_DBMOVED":
-            text = f"{self.label}: records that this run committed are missing: the file was deleted"
-            return Retryable(text, code="sink-lost")
-        if code.startswith(_BUSY_CODES):
-            return build_lock_wait_error(f"{text}; another program has locked the file")
-        if code.startswith("SQLITE_FULL"):
-            return Retryable(f"{text}; free some space", code="disk-full")
-        if code == "SQLITE_INTERRUPT":
-            remedy = "raise timeout, or create an index on the columns of key and range"
-            return Permanent(f"{text} after {self._timeout:g} s; {remedy}", code="timeout")
-        if code == "SQLITE_TOOBIG":
-            return Permanent(f"{self.label}: a row is longer than {MAX_ROW_BYTES} bytes", code="refused")
-        if isinstance(error, sqlite3.IntegrityError):
-            return Permanent(text, code="refused")
-        if code.startswith("SQLITE_IOERR") or isinstance(error, OSError):
-            return Retryable(text, code="io")
-        if str(error).startswith("no such table"):
-            return Permanent(text, code="source-missing")
-        return Permanent(text, code="unusable" if code.startswith(_UNUSABLE_CODES) else "query")
 
 
 def _has_rowid_key(columns: Sequence[Row], indexes: Sequence[Row]) -> bool:
@@ -591,7 +609,7 @@ def _digest_values(*texts: str) -> str:
 
 
 def _decode_key(value: Any) -> Any:
-    """Turn a value that `Sqlite.build_sort_key` selects into a JSON value that still shows its type."""
+    """Turn a value that `SqliteReader.build_sort_key` selects into a JSON value that still shows its type."""
     if not isinstance(value, str):
         return value if math.isfinite(value) else {"real": str(value)}
     if value[0] == "b":

@@ -130,7 +130,7 @@ def build_value_check(column: Field) -> ValueCheck | None:
 
 
 def build_misfit_test(value: str, expected: Type) -> str:
-    """Build the SQL of `Database.build_misfit_test` for the expression `value`."""
+    """Build the SQL of `DatabaseReader.build_misfit_test` for the expression `value`."""
     if expected.kind == "decimal" and expected.precision:
         scale = expected.scale or 0
         limit = f"1e{expected.precision - scale}"

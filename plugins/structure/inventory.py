@@ -56,12 +56,12 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
     """List the tables. Raises Permanent if a name or pattern in `exclude` matches none."""
     schema = choose_schema(source)
     if schema:
-        survey = await source.survey_tables()
+        survey = await source.catalog.survey_tables()
         listed: Mapping[str, int | None] = survey.tables
         unreadable: Mapping[str, str] = survey.explain_unreadable_tables()
     else:
-        listed = await source.list_tables(None)
-        unreadable = await source.list_unreadable_tables(None)
+        listed = await source.catalog.list_tables(None)
+        unreadable = await source.catalog.list_unreadable_tables(None)
     inventory = Inventory(listed)
     names = [name for name in (*listed, *unreadable) if not is_own_table(name)]
     reserved = await _list_reserved_tables(source)
@@ -120,15 +120,17 @@ async def _inspect_postgresql(source: Database, names: Sequence[str], inventory:
             readable.add(table.name)
             if problem := table.find_problem():
                 inventory.log_gaps[table.name] = problem.partition(";")[0].partition(", and publishing")[0]
-    inventory.tables.update(await source.describe_tables(ALL_SCHEMAS, [name for name in names if name in readable]))
+    inventory.tables.update(
+        await source.catalog.describe_tables(ALL_SCHEMAS, [name for name in names if name in readable])
+    )
 
 
 async def _inspect_each_table(source: Database, names: Sequence[str], inventory: Inventory) -> None:
     for name in names:
         try:
-            table = await source.describe_table(None, name)
+            table = await source.catalog.describe_table(None, name)
             if isinstance(source, Mysql):
-                inventory.definitions[name] = (await source.show_create("TABLE", name))["Create Table"]
+                inventory.definitions[name] = (await source.catalog.show_create("TABLE", name))["Create Table"]
         except Permanent as error:
             inventory.findings.append(_report_unreadable(name, str(error).removeprefix(f"{source.label}: "), LEAVE_OUT))
             continue

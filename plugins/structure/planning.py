@@ -67,9 +67,9 @@ async def _plan_new_tables(source: Database, sink: Database, inventory: Inventor
 
 async def _list_sink_tables(sink: Database) -> list[str]:
     if isinstance(sink, Postgresql):
-        tables = (await sink.survey_tables(with_extensions=False)).tables
+        tables = (await sink.catalog.survey_tables(with_extensions=False)).tables
     else:
-        tables = dict(await sink.list_tables(None))
+        tables = dict(await sink.catalog.list_tables(None))
     return [name for name in tables if not is_own_table(name)]
 
 

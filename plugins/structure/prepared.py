@@ -39,7 +39,7 @@ async def plan_prepared(
 ) -> StructurePlan:
     """Plan to load rows only. `partners`: each table of the source that has one among `sink_tables` -> that table."""
     plan = StructurePlan(route="prepared", expected=await read_catalog(sink))
-    described = await sink.describe_tables(choose_schema(sink), [*partners.values()])
+    described = await sink.catalog.describe_tables(choose_schema(sink), [*partners.values()])
     for name in inventory.tables:
         if name in partners:
             await _pair_table(source, sink, inventory, plan, (name, partners[name]), described[partners[name]])
@@ -81,7 +81,7 @@ async def _pair_table(
         message = "the sink has no such column for its values"
         plan.findings.append(Finding("loss", "column", f"{name}.{column}", message, "add the column to the sink"))
     if extra := [column for column in partner.columns if column not in pair.columns.values()]:
-        rules = await sink.read_write_rules(choose_schema(sink), sink_name)
+        rules = await sink.catalog.read_write_rules(choose_schema(sink), sink_name)
         required = rules.not_null - rules.defaulted - rules.generated
         has_rows = await source.fetch_rows(f"SELECT 1 FROM {quote_table(source, name)} LIMIT 1")  # noqa: S608 -- quoted
         for column in extra:
@@ -148,8 +148,8 @@ async def _pair_sequences(source: Database, sink: Database, plan: StructurePlan)
     for pair in plan.tables:
         if pair.sink in counted:
             plan.sequences.append(SequencePair(source_table=pair.source, sink_table=pair.sink))
-        if sequences := await sink.read_sequences(choose_schema(sink), pair.sink):
-            own = await source.read_sequences(choose_schema(source), pair.source)
+        if sequences := await sink.catalog.read_sequences(choose_schema(sink), pair.sink):
+            own = await source.catalog.read_sequences(choose_schema(source), pair.source)
             origins = {pair.columns.get(sequence.column): sequence.name for sequence in own}
             for column, name in sequences:
                 has_counter = column not in origins and not isinstance(source, Postgresql)
@@ -186,14 +186,18 @@ async def _list_sequences(db: Database) -> dict[str, tuple[str, bool]]:
     if isinstance(db, Postgresql):
         rows = await db.fetch_rows(SEQUENCES)
         return {db.qualify_table(*row[:2]): (db.quote_name(*row[:2]), row[2]) for row in rows}
-    return {name: (db.quote_name(name), True) for name in await db.list_sequences()} if isinstance(db, Mysql) else {}
+    return (
+        {name: (db.quote_name(name), True) for name in await db.catalog.list_sequences()}
+        if isinstance(db, Mysql)
+        else {}
+    )
 
 
 async def _find_other_objects(source: Database, sink: Database) -> list[Finding]:
     own, others = [
         {
             (item.kind, item.table.lower())
-            for item in (await db.read_definitions(choose_schema(db), None)).objects
+            for item in (await db.catalog.read_definitions(choose_schema(db), None)).objects
             if item.kind in ("view", "function", "trigger")
         }
         for db in (source, sink)

@@ -60,7 +60,7 @@ async def _read_mysql_programs(source: Mysql) -> list[Program]:
             continue
         name = entry.name or entry.table
         try:
-            row = await source.show_create(entry.kind.upper(), name)
+            row = await source.catalog.show_create(entry.kind.upper(), name)
         except Permanent:
             row = {}
         sql = row.get(f"Create {entry.kind.title()}") or row.get("SQL Original Statement") or ""

@@ -41,8 +41,8 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
     """Plan the structure of one database."""
     planner = _Planner(source, sink, inventory)
     await planner.read_servers()
-    for name in await source.list_sequences():
-        planner.add_sequence(name, (await source.show_create("SEQUENCE", name))["Create Table"])
+    for name in await source.catalog.list_sequences():
+        planner.add_sequence(name, (await source.catalog.show_create("SEQUENCE", name))["Create Table"])
     for name in inventory.tables:
         await planner.add_table(name)
         columns = inventory.tables[name].columns.values()
@@ -228,7 +228,7 @@ class _Planner:
         """A view outlives the tables and columns that it reads, but then cannot be created again."""
         try:
             if program.kind == "view":
-                await self._source.describe_columns(self._source.quote_name(program.name))
+                await self._source.catalog.describe_columns(self._source.quote_name(program.name))
         except Permanent as error:
             if "references invalid" in str(error):
                 return "it does not work in the source", "repair or drop it there"

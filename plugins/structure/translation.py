@@ -97,7 +97,7 @@ class _SchemaWriter:
 
     async def add_sequences(self) -> None:
         source = self.source
-        for name in await source.list_sequences() if isinstance(source, Mysql) else []:
+        for name in await source.catalog.list_sequences() if isinstance(source, Mysql) else []:
             quoted = source.quote_name(name)
             columns = "start_value, minimum_value, maximum_value, increment, cycle_option"
             [[start, low, high, increment, cycles]] = await source.fetch_rows(f"SELECT {columns} FROM {quoted}")  # noqa: S608
@@ -240,7 +240,7 @@ class _TableWriter:
         self._add_statement("tables", "table", "", f"CREATE TABLE {self._quoted} (\n  {listed}\n)")
 
     def _format_column(self, column: SourceColumn) -> str:
-        definition = self._writer.sink.format_column(column.target)
+        definition = self._writer.sink.editor.format_column(column.target)
         expression = self._generated.get(column.name)
         return f"{definition} GENERATED ALWAYS AS ({expression}) STORED" if expression else definition
 

@@ -57,7 +57,7 @@ _TIME_OFFSET = ValueChange(
 def choose_value_change(source: Database, sink: Database, given: Field, target: Field) -> ValueChange | None:
     """Return what the sink's column `target` may do to the values of the source's column `given`, if anything."""
     is_text = given.type.kind == "text" or given.inferred
-    if sink.is_binary_json(target) and not source.is_binary_json(given):
+    if sink.writer.is_binary_json(target) and not source.writer.is_binary_json(given):
         is_json = given.type.kind == "json" or _get_declaration(given).startswith("json")
         return _DUPLICATE_KEYS if is_text or is_json else None
     if is_text and target.is_padded and not given.is_padded:

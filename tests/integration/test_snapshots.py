@@ -335,9 +335,9 @@ async def test_postgresql_notices_what_a_snapshot_does_not_cover(postgresql: str
     holder, reader = await connect_database(context), await connect_database(context)
     try:
         await holder.begin_snapshot()
-        await holder.export_snapshot("id", exported="", connect=lambda: connect_database(context, pooled=False))
+        await holder.reader.export_snapshot("id", exported="", connect=lambda: connect_database(context, pooled=False))
         base.run(*change.split(";"))
-        snapshot = await reader.join_snapshot("id", "v")
+        snapshot = await reader.reader.join_snapshot("id", "v")
         with pytest.raises(SnapshotLost, match="truncated") if is_lost else contextlib.nullcontext():
             async with snapshot.guard_page():
                 assert not await reader.fetch_rows("SELECT * FROM v")

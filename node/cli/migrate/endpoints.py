@@ -61,7 +61,7 @@ def _name_system(url: str) -> str:
 
 
 async def _identify_database(db: Database) -> tuple[object, ...]:
-    return await db.identify_table(db.default_schema or None, "")
+    return await db.catalog.identify_table(db.default_schema or None, "")
 
 
 class Endpoints:
@@ -99,7 +99,7 @@ class Endpoints:
         self.sink = await self._sign_in("sink")
         if await _identify_database(self.source) == await _identify_database(self.sink):
             raise UsageError("the source and the sink are the same database; name another one as the sink")
-        self.source_tables = [*await self.source.list_tables(choose_schema(self.source))]
+        self.source_tables = [*await self.source.catalog.list_tables(choose_schema(self.source))]
 
     async def _sign_in(self, role: str) -> Database:
         for prompts in range(MAX_PROMPTS + 1):

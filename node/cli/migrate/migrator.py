@@ -310,7 +310,7 @@ class Migrator:
             Finding(
                 "obstacle", "open-transaction", str(other.process or ""), "this session has uncommitted writes", remedy
             )
-            for other in await self._source.find_open_transactions(tables)
+            for other in await self._source.reader.find_open_transactions(tables)
             if other.writes
         ]
         self._report.as_of = dt.datetime.now(dt.UTC).isoformat(timespec="seconds").replace("+00:00", "Z")

@@ -75,8 +75,8 @@ async def _note_log_gap(source: Database, table: TablePair) -> TablePair:
     """Mark a table that is in the log, but that a mirror cannot follow."""
     if taken := [name for name in CHANGE_FIELDS if name in (*table.columns, *table.skipped_columns)]:
         return replace(table, log_gap=f"a change stream cannot carry its column {taken[0]}")
-    if generated := (await source.read_write_rules(choose_schema(source), table.source)).generated:
-        described = await source.describe_table(choose_schema(source), table.source)
+    if generated := (await source.catalog.read_write_rules(choose_schema(source), table.source)).generated:
+        described = await source.catalog.describe_table(choose_schema(source), table.source)
         if described is None or not described.key or not generated.isdisjoint(described.key):
             return replace(table, log_gap="its rows are identified by a generated column")
     return table

@@ -24,7 +24,7 @@ class SqlStore:
     async def open(self) -> None:
         db = await self._db.connect()
         for table in self.tables:
-            while (schema := await db.describe_table(None, table)) is None:
+            while (schema := await db.catalog.describe_table(None, table)) is None:
                 columns = ", ".join(f"{db.quote_name(name)} {db.types[kind]}" for name, kind in COLUMNS[table].items())
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
                 await db.execute(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
@@ -44,11 +44,11 @@ class SqlStore:
                 if (version or 0) > wanted[name]["version"]:
                     del wanted[name]
             columns = {
-                name: db.encode_column(column, [_replace_nul(values[name]) for values in wanted.values()])
+                name: db.writer.encode_column(column, [_replace_nul(values[name]) for values in wanted.values()])
                 for name, column in self._schemas[table].columns.items()
                 if name in COLUMNS[table]
             }
-            await db.insert_rows(None, table, columns, db.build_upsert_clause([*columns], ["id"]))
+            await db.writer.insert_rows(None, table, columns, db.writer.build_upsert_clause([*columns], ["id"]))
 
     async def delete(self, table: str, ids: Sequence[str]) -> None:
         await self._db.execute(f"DELETE FROM {table} WHERE id IN ({_format_placeholders(ids)})", *ids)

@@ -129,9 +129,9 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         if self.options.table:
             return [self.options.table]
         if self.options.schema == ALL_SCHEMAS:  # the log does not tell the user's rows from those of an extension
-            names = [*(await db.survey_tables(with_extensions=False)).tables]
+            names = [*(await db.catalog.survey_tables(with_extensions=False)).tables]
         else:
-            names = [*await db.list_tables(self.options.schema)]
+            names = [*await db.catalog.list_tables(self.options.schema)]
         own = set[str]()
         if self._task:
             with contextlib.suppress(Permanent):  # the state tables belong to another user
@@ -150,7 +150,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 
     async def list_all_streams(self) -> list[str]:
         async with self.borrow_connection() as db:
-            return [*await db.list_tables(self.options.schema)]
+            return [*await db.catalog.list_tables(self.options.schema)]
 
     async def list_unreadable_tables(self) -> dict[str, str]:
         reasons = (await self._survey_tables()).explain_unreadable_tables()
@@ -164,7 +164,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         if self.options.table or self.options.schema != ALL_SCHEMAS:
             return TableSurvey()
         async with self.borrow_connection() as db:
-            survey: TableSurvey = await db.survey_tables(with_extensions=False)
+            survey: TableSurvey = await db.catalog.survey_tables(with_extensions=False)
         return survey
 
     async def read_definitions(self) -> Definitions:

@@ -34,7 +34,7 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
     if is_natively_ordered(column):
         timed = column.kind in TIME_KINDS
         usable = build_comparison(db, column, "<", max_time) if timed else where_not_null(column)
-        key = replace(db.build_sort_key(column), select=column.select, decode=column.to_json)
+        key = replace(db.reader.build_sort_key(column), select=column.select, decode=column.to_json)
         value = await KeysetScan(db, relation, [key], [usable]).find_edge_position(last=True)
         if value is None or (timed and not is_usable_time(value, max_time)):
             return None

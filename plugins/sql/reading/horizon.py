@@ -58,13 +58,13 @@ async def find_horizon(
     time = key[1] if key is not None and key[0] == ordering.INSTANT else None
     blocking = [
         transaction
-        for transaction in await db.find_open_transactions(sources)
+        for transaction in await db.reader.find_open_transactions(sources)
         if _may_commit_below_time(transaction, time)
     ]
     for pause in POLL_DELAYS:
         if blocking:
             await asyncio.sleep(pause)
-            still_open = {transaction.id for transaction in await db.find_open_transactions(sources)}
+            still_open = {transaction.id for transaction in await db.reader.find_open_transactions(sources)}
             blocking = [transaction for transaction in blocking if transaction.id in still_open]
     if not blocking:
         return None

@@ -107,7 +107,7 @@ async def _read_sample(db: Database, relation: Relation) -> tuple[list[_Evidence
 
 async def _find_misfits(db: Database, relation: Relation, evidence: Sequence[_Evidence]) -> bool:
     """Search all rows until a value changes the type of its column. Returns False if none does."""
-    tests = [(entry, test) for entry in evidence if (test := db.build_misfit_test(entry.column, entry.type))]
+    tests = [(entry, test) for entry in evidence if (test := db.reader.build_misfit_test(entry.column, entry.type))]
     if not tests:
         return False
     listed = ", ".join(f"CASE WHEN {test} THEN {entry.column.select} END" for entry, test in tests)

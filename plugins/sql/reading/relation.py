@@ -52,7 +52,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
                 columns[field.name] = replace(
                     column, value_type=field.type, nullable=field.nullable, native=field.native
                 )
-        exact = {name: db.make_exact(column, count_changed, typed=typed) for name, column in columns.items()}
+        exact = {name: db.reader.make_exact(column, count_changed, typed=typed) for name, column in columns.items()}
         return replace(self, columns=exact, typed=typed)
 
     def get_column(self, name: str) -> Column:
@@ -119,9 +119,9 @@ async def describe_table(
 
     """
     async with db.transaction(read_only=True):  # some servers run a view to describe it
-        described = await db.describe_table(schema, name)
+        described = await db.catalog.describe_table(schema, name)
     if described is None:
-        hint = _suggest_name(name, await db.list_tables(schema))
+        hint = _suggest_name(name, await db.catalog.list_tables(schema))
         raise Permanent(f"{db.label}: has no table {name!r}; {hint}", code="source-missing")
     return build_relation(db, (schema, name), described, key, children=children)
 
@@ -178,7 +178,7 @@ async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relatio
     """Describe the result of a user's SELECT."""
     source = f"({text.strip().rstrip(';')}\n{SUBQUERY_SUFFIX}"  # \n ends a trailing comment
     async with db.transaction(read_only=True):  # some servers run the query to describe it
-        described = await db.describe_columns(source)
+        described = await db.catalog.describe_columns(source)
     columns: dict[str, Column] = {}
     for column in described:
         if column.name in columns:
@@ -197,9 +197,9 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
 
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     if key:
-        return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
-    digest = db.build_row_digest(relation.columns.values())
-    order = replace(db.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
+        return replace(relation, key=key, order=[*map(db.reader.build_sort_key, key)])
+    digest = db.reader.build_row_digest(relation.columns.values())
+    order = replace(db.reader.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
     return replace(relation, key=[digest], order=[order], keyless=True)
 
 

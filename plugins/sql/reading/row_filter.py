@@ -66,7 +66,7 @@ def build_comparison(db: Database, column: Column, operator: str, bound: Any) ->
         raise Permanent(f"the field {column.name!r} holds {column.kind} values; {hint}", code="range")
     if column.kind == "integer" and isinstance(key[1], float):
         bound = math.floor(key[1]) if operator in (">", "<=") else math.ceil(key[1])
-    placeholder, value = db.bind_value(column, bound)
+    placeholder, value = db.reader.bind_value(column, bound)
     return SqlCondition(f"{column.quoted} {operator} {placeholder}", (value,))
 
 

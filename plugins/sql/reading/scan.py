@@ -311,9 +311,9 @@ class KeysetScan:
         large_columns, limit = (self._large_columns, max_bytes) if max_bytes else ((), sys.maxsize)
         async with self.guard_page():
             if is_long and self.is_dense and self._has_index:
-                await self._db.prefer_index_order()
+                await self._db.reader.prefer_index_order()
             started_at = time.perf_counter()
-            page = await self._db.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
+            page = await self._db.reader.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
             self._statement_seconds = time.perf_counter() - started_at
             return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
 

@@ -206,7 +206,7 @@ def prepare_scan(
         where = narrow_to_group(db, relation, column, group, span.max_time)
         keep = _build_group_filter(relation, column, group)
         return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
-    field_order = [replace(db.build_sort_key(column), nullable=False)] if span.by == "field" else []
+    field_order = [replace(db.reader.build_sort_key(column), nullable=False)] if span.by == "field" else []
     where = _build_conditions(db, column, request, span, shard.covers) if native else []
     scan = create_scan(db, relation, [*field_order, *relation.order], where)
     return scan, span.to, None if native and request.range else row_filter

@@ -44,7 +44,7 @@ async def describe_tables(db: Database, schema: str | None, names: Sequence[str]
 
     async def describe_group(group: Sequence[str]) -> Mapping[str, TableSchema]:
         with db.avoid_lock_waits():
-            return await db.describe_tables(schema, group)
+            return await db.catalog.describe_tables(schema, group)
 
     tables = dict[str, TableSchema]()
     with contextlib.suppress(Retryable):  # each table meets it again
@@ -139,7 +139,7 @@ class SmallTableReader:
             return
         union = " UNION ALL ".join(f"SELECT 1 FROM {table.source}" for table in tables.values())
         with self.db.avoid_lock_waits():
-            async with (await self.db.join_snapshot(snapshot_id, f"({union}) AS tables")).guard_page():
+            async with (await self.db.reader.join_snapshot(snapshot_id, f"({union}) AS tables")).guard_page():
                 yield
 
     async def _read_table(self, name: str, table: _ProbedTable) -> SmallStream | None:
@@ -163,7 +163,7 @@ class SmallTableReader:
     async def _find_changed_tables(self, names: Sequence[str]) -> set[str]:
         """Find the tables that have no snapshot, unless they are certain to be as they were when the run began."""
         exposed = {name: snapshot for name in names if (snapshot := self._snapshots.get(name)) and snapshot.missing}
-        versions = await self.db.read_data_versions(self._schema, None) if exposed else {}
+        versions = await self.db.reader.read_data_versions(self._schema, None) if exposed else {}
         return {
             name
             for name, snapshot in exposed.items()

@@ -67,7 +67,7 @@ class Holder:
                 await db.begin_snapshot()
                 if db.exports_snapshots:
                     connect = functools.partial(connect_database, context, pooled=False)
-                    await db.export_snapshot(holder.id, exported=exported, connect=connect)
+                    await db.reader.export_snapshot(holder.id, exported=exported, connect=connect)
             except BaseException:
                 await db.close()
                 raise
@@ -113,7 +113,7 @@ class Holder:
     async def _is_lock_awaited(self, context: PluginContext) -> bool:
         other = await connect_database(context, pooled=context.options.query is None)
         try:
-            return await other.is_lock_awaited([*self._locked])
+            return await other.reader.is_lock_awaited([*self._locked])
         finally:
             await other.close()
 
@@ -145,15 +145,15 @@ class Holder:
 
     async def note_table(self, table: TableName | None) -> None:
         """Let the connection note which table has this name now, so that it notices a swap before the first page."""
-        async with self._use_connection(), self.db.guard_snapshot_page(table):
+        async with self._use_connection(), self.db.reader.guard_snapshot_page(table):
             pass
 
     @contextlib.asynccontextmanager
     async def guard_page(self, table: Relation) -> AsyncIterator[None]:
         """Let one statement read the table through this connection."""
-        async with self._use_connection(), self.db.guard_snapshot_page(table.table):
+        async with self._use_connection(), self.db.reader.guard_snapshot_page(table.table):
             yield
-            self._locked |= {table.source} if self.db.keeps_snapshot_locks else set()
+            self._locked |= {table.source} if self.db.reader.keeps_snapshot_locks else set()
 
 
 def get_holders(context: PluginContext) -> dict[str, Holder]:
@@ -192,7 +192,7 @@ class SnapshotPlanner:
         db = self._db
         if self._versions is None:
             self._versions = {} if is_small and not context.options.parsed_url.path else await self._read_versions()
-        snapshot = ShardSnapshot(missing="" if is_small else await db.explain_missing_snapshot(table))
+        snapshot = ShardSnapshot(missing="" if is_small else await db.reader.explain_missing_snapshot(table))
         if not (is_small or snapshot.missing) and (not is_alone or db.exports_snapshots):
             snapshot = self._shared = self._shared or await self._take_snapshot()
         if not db.exports_snapshots and (holder := get_holders(context).get(snapshot.id)):
@@ -201,7 +201,7 @@ class SnapshotPlanner:
         return replace(snapshot, version=pick_version(self._versions, table))
 
     async def _read_versions(self) -> Mapping[str, str]:
-        return await self._db.read_data_versions(self._context.options.schema, self._context.options.table)
+        return await self._db.reader.read_data_versions(self._context.options.schema, self._context.options.table)
 
     async def _take_snapshot(self) -> ShardSnapshot:
         shared = {} if self._context.shared is None else self._context.shared
@@ -221,13 +221,13 @@ class SnapshotPlanner:
 
 
 def pick_version(versions: Mapping[str, str], table: TableName | None) -> str:
-    """Return the data version of a table, from the result of `Database.read_data_versions`."""
+    """Return the data version of a table, from the result of `DatabaseReader.read_data_versions`."""
     return versions.get(table[1] if table else "") or versions.get("", "")
 
 
 async def read_data_version(db: Database, table: Relation) -> str:
     """Read the data version of a table; "" if the database has none."""
-    return pick_version(await db.read_data_versions(*table.table or (None, None)), table.table)
+    return pick_version(await db.reader.read_data_versions(*table.table or (None, None)), table.table)
 
 
 async def read_snapshot_batches(
@@ -247,7 +247,7 @@ async def read_snapshot_batches(
                     async for batch in batches:
                         yield batch
                 return
-            if missing := await reader.db.explain_missing_snapshot(reader.relation.table):
+            if missing := await reader.db.reader.explain_missing_snapshot(reader.relation.table):
                 raise SnapshotLost(missing)
             stack.push_async_callback((holder := await Holder.open(plugin)).close)
             reader = await attach_snapshot(plugin, reader, replace(snapshot, id=holder.id), holder)
@@ -265,7 +265,7 @@ async def attach_snapshot(
         if holder is None:
             raise SnapshotLost(INTERRUPTED)
         return replace(reader, db=holder.db, guard_page=functools.partial(holder.guard_page, reader.relation))
-    imported = await reader.db.join_snapshot(snapshot.id, reader.relation.source)
+    imported = await reader.db.reader.join_snapshot(snapshot.id, reader.relation.source)
     if holder is None and imported.wants_holder and not (snapshot.first and snapshot.last):
         joining = {} if plugin.shared is None else plugin.shared.setdefault(JoinedSnapshot, {})
         if joining.setdefault(snapshot.id, imported) is imported:

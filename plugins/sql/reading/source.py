@@ -173,7 +173,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         await self.describe_ahead([name for name in sizes if name not in self._described])
         for name, records in sizes.items():
             try:
-                table = self._described.get(name) or await db.describe_table(schema, name)
+                table = self._described.get(name) or await db.catalog.describe_table(schema, name)
             except Permanent as error:
                 if error.code != HIDDEN_ROWS:
                     raise
@@ -187,13 +187,13 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         return streams
 
     async def list_other_schemas(self) -> list[str]:
-        return await (await self._ensure_connected()).list_other_schemas(self.options.schema or "")
+        return await (await self._ensure_connected()).catalog.list_other_schemas(self.options.schema or "")
 
     async def measure_tables(self) -> dict[str, int]:
-        return await (await self._ensure_connected()).measure_tables(self.options.schema)
+        return await (await self._ensure_connected()).catalog.measure_tables(self.options.schema)
 
     async def explain_read_only(self) -> str:
-        return await (await self._ensure_connected()).explain_read_only(self.options.schema)
+        return await (await self._ensure_connected()).catalog.explain_read_only(self.options.schema)
 
     async def count_small_table(self, name: str, limit: int) -> int | None:
         """Count the rows of a table. None: it has `limit` rows or more."""
@@ -216,8 +216,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
     async def _list_tables(self) -> Mapping[str, int | None]:
         db = await self._ensure_connected()
         if self.options.schema != ALL_SCHEMAS:
-            return await db.list_tables(self.options.schema)
-        self._survey = await db.survey_tables()
+            return await db.catalog.list_tables(self.options.schema)
+        self._survey = await db.catalog.survey_tables()
         return self._survey.tables
 
     async def list_all_streams(self) -> list[str]:
@@ -230,7 +230,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         if options.schema == ALL_SCHEMAS:
             reasons: Mapping[str, str] = (await self._survey_tables()).explain_unreadable_tables()
         else:
-            reasons = await (await self._ensure_connected()).list_unreadable_tables(options.schema)
+            reasons = await (await self._ensure_connected()).catalog.list_unreadable_tables(options.schema)
         return {name: reason for name, reason in reasons.items() if not options.excludes_table(name)}
 
     async def list_extension_tables(self) -> dict[str, str]:
@@ -240,7 +240,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         return {name: reason for name, reason in reasons.items() if not self.options.excludes_table(name)}
 
     async def _survey_tables(self) -> TableSurvey:
-        self._survey = self._survey or await (await self._ensure_connected()).survey_tables()
+        self._survey = self._survey or await (await self._ensure_connected()).catalog.survey_tables()
         return self._survey
 
     async def read_definitions(self) -> Definitions:
@@ -280,7 +280,9 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
         async with db.combine_statements():
             rows = await self._list_tables()
-            names = small_tables.choose_small_tables(contexts, rows, await db.measure_tables(self.options.schema))
+            names = small_tables.choose_small_tables(
+                contexts, rows, await db.catalog.measure_tables(self.options.schema)
+            )
         partial = self._survey.user_rows if self._survey else {}
         chosen = {name: contexts[name] for name in names if name not in partial}
         async for group in small_tables.SmallTableReader(self.context, db, chosen, self._snapshots).read_groups():
@@ -347,7 +349,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             return UpperBound(since.value, max_time)
         if since.lag:  # the overlap stays at the cursor if the newest rows were deleted
             top = ordering.pick_higher(top, since.value)
-        elif since.value is None and (reason := await db.explain_hidden_transactions()):
+        elif since.value is None and (reason := await db.reader.explain_hidden_transactions()):
             self.context.warn(
                 f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
                 f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'

@@ -95,7 +95,7 @@ class TableEditor(SinkPart):
             raise Permanent(f"the sink has a table {new_name} already", code="table-taken")
         try:
             async with db.transaction():
-                await db.rename_table(schemas.schema, name, new_name)
+                await db.editor.rename_table(schemas.schema, name, new_name)
                 for table in (self.state.quoted_claims, *map(self.state.quoted_names.get, (TABLES, COUNTS))):
                     where = f"WHERE task = {PLACEHOLDER} AND name = {PLACEHOLDER}"
                     await db.execute(f"DELETE FROM {table} {where}", self.ownership.task, new_name)

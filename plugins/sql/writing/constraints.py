@@ -46,7 +46,7 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
         if self.needs_trial_insert and columns:
             listed = db.quote_columns(columns)
             async with db.savepoint(keep=False):
-                await db.execute(f"{db.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
+                await db.execute(f"{db.writer.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
 
 
 async def plan_staging_check(
@@ -173,5 +173,5 @@ async def delete_together(db: Database, deletions: Sequence[Deletion]) -> None:
             code="refused",
         )
     if deletions:
-        async with db.suspend_foreign_keys() if len(deletions) > 1 else contextlib.nullcontext():
-            await db.delete_where({deletion.table: deletion.where for deletion in deletions})
+        async with db.writer.suspend_foreign_keys() if len(deletions) > 1 else contextlib.nullcontext():
+            await db.writer.delete_where({deletion.table: deletion.where for deletion in deletions})

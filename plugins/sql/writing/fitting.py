@@ -170,7 +170,7 @@ class TableFitter(SinkPart):
             return False
         columns = evolution.match_columns(batch.schema)
         return columns is not None and all(
-            self.db.can_pass_through(field, columns[field.name]) for field in declared.fields
+            self.db.writer.can_pass_through(field, columns[field.name]) for field in declared.fields
         )
 
     def _convert_values(self, evolution: SchemaEvolution, batch: Batch, fitted: FittedBatch, *, columnar: bool) -> None:
@@ -183,7 +183,7 @@ class TableFitter(SinkPart):
     def _count_dropped_members(self, stored: Sequence[Field], declared: Schema, fitted: FittedBatch) -> None:
         """Count the JSON texts of a source that repeat a key, if their column keeps only its last value."""
         fold = self.db.fold_case
-        binary = {fold(column.name) for column in stored if self.db.is_binary_json(column)}
+        binary = {fold(column.name) for column in stored if self.db.writer.is_binary_json(column)}
         for field in declared.fields if binary else ():
             has_texts = field.native or field.null_texts or not field.inferred
             if fold(field.name) not in binary or not has_texts:
@@ -213,8 +213,8 @@ class TableFitter(SinkPart):
         for field in fields:
             old = known.get(db.fold_case(field.name))
             native = field.native
-            if native and old and db.restrict_declaration(old.declaration) != native[1]:
-                native = db.choose_column(replace(field, native=None)).native
+            if native and old and db.editor.restrict_declaration(old.declaration) != native[1]:
+                native = db.editor.choose_column(replace(field, native=None)).native
             restricted.append(replace(field, nullable=True, native=native))
         return restricted
 
@@ -227,7 +227,7 @@ class TableFitter(SinkPart):
             for column in stored
             if column.native
             and column.native != sources.get(fold(column.name))
-            and (check := self.db.build_value_check(column))
+            and (check := self.db.writer.build_value_check(column))
         }
 
     def _refuse_coerced_values(self, batch: Batch, columns: ColumnValues, checks: _Checks) -> None:
@@ -247,7 +247,7 @@ class TableFitter(SinkPart):
     def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
         """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""
         fields = batch.schema.fields
-        if cast is None or any(self.db.is_verbatim(evolution.get_column(field.name), field) for field in fields):
+        if cast is None or any(self.db.writer.is_verbatim(evolution.get_column(field.name), field) for field in fields):
             return {}
         values = transpose_records(Columns(cast))
         for name, column in values.items():
@@ -298,16 +298,16 @@ class TableFitter(SinkPart):
             fixed=fixed,
             key=plan.key,
             fold_case=db.fold_case,
-            is_verbatim=lambda column, field, _values: db.is_verbatim(column, field),
+            is_verbatim=lambda column, field, _values: db.writer.is_verbatim(column, field),
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
         if self.schemas.site and field.name == SITE:
             key = key or [field]  # a key gets a collation that tells all names apart
-        return self.db.choose_column(field, key, compact=self._compact)
+        return self.db.editor.choose_column(field, key, compact=self._compact)
 
     def _require_storable(self, _: Field, target: Type, value: Any) -> Any:
-        if not self.db.can_store_special(target, value):
+        if not self.db.writer.can_store_special(target, value):
             raise ValueError(f"{self.db.name} has no such value")
         return value
 
@@ -357,12 +357,14 @@ class TableFitter(SinkPart):
         """Follow the changes of a source's declaration that its type does not show, such as more members or digits."""
         if source is None or source.name in self._overrides or source.type != column.type or column.native is None:
             return column
-        wanted = self.db.choose_column(source)
+        wanted = self.db.editor.choose_column(source)
         old = column.native[1]
         new = wanted.native[1] if wanted.native else old
         if old.startswith(("enum(", "set(")) and old.rpartition(")")[0] != new.rpartition(")")[0]:
             grows = new.startswith(old.rpartition(")")[0] + ",")
-            return replace(column, native=(wanted if grows else self.db.choose_column(Field("", types.TEXT))).native)
+            return replace(
+                column, native=(wanted if grows else self.db.editor.choose_column(Field("", types.TEXT))).native
+            )
         if column.type.kind in ("text", "binary", "interval") and wanted.native == source.native and not is_key:
             return self._loosen_declaration(column, old, new)
         digits = [int(match[1]) if (match := re.search(r"\((\d)\)", text)) else 6 for text in (old, new)]
@@ -373,7 +375,7 @@ class TableFitter(SinkPart):
         """Give up a declaration such as `cidr` or `varbinary(4)` once the source has, for one that holds any value."""
         (old_name, _, old_collation) = old.partition(" COLLATE ")
         (new_name, _, collation) = new.partition(" COLLATE ")
-        system, general = self.db.choose_column(Field("", column.type)).native or ("", old_name)
+        system, general = self.db.editor.choose_column(Field("", column.type)).native or ("", old_name)
         name = old_name if old_name == new_name else general
         gains_characters = collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
         collation = collation if old_collation and gains_characters else old_collation

@@ -158,7 +158,7 @@ class CommitGroup:
             target = name_target(self._options.schema, self._options.table)
             db = await connect_database(self._context, target=target)
             try:
-                await db.enforce_constraints()
+                await db.writer.enforce_constraints()
                 while members:
                     await self._wait_for_setup(await self._commit_members(db, members))
                     members = self._take_members()
@@ -239,7 +239,7 @@ class CommitGroup:
             if not await state.find_other_writer(options.table):
                 return None
             await state.upsert_row(TABLES, {"run": "", "name": options.table, "staging": ""}, "run", "name")
-        version = await db.read_table_version(options.schema, options.table)
+        version = await db.catalog.read_table_version(options.schema, options.table)
         if version is None or version != self._version:
             self._schemas = SchemaManager(db, self._context, may_alter=False)
             self._version = version

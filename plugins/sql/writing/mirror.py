@@ -187,7 +187,7 @@ class Mirror(SinkPart):
         try:
             transfers = await self._prepare_swaps()
             if await self._write_steps(expected, search=False) and (refused := await self._write_steps(expected)):
-                describe = self.db.describe_refusal
+                describe = self.db.writer.describe_refusal
                 raise RecordsRefused(
                     [RecordError(record.records[0], describe(why), code=why.code) for record, why in refused]
                 )
@@ -359,7 +359,7 @@ class Mirror(SinkPart):
         stored = await self.state.read_checkpoint(self.context.run, self.context.shard) or NEW_CHECKPOINT
         require_position(stored.position, expected)
         self._stored = stored.committed_records or 0
-        await self.db.make_constraints_immediate()
+        await self.db.writer.make_constraints_immediate()
 
     async def _claim_rows(self, target: _Target) -> None:
         table = self._name_table(target)
@@ -372,7 +372,7 @@ class Mirror(SinkPart):
         """Leave out the columns that begin no index, because each commit would read the whole table."""
         if name not in self._sequences and (table := await self.schemas.describe_table(name)):
             indexed = {*table.key[:1], *(column for index in table.indexes for column in index.columns[:1])}
-            sequences = await self.db.read_sequences(self.schemas.schema, name)
+            sequences = await self.db.catalog.read_sequences(self.schemas.schema, name)
             self._sequences[name] = [sequence for sequence in sequences if sequence.column in indexed]
         await advance_sequences(self.db, self.schemas, name, self._sequences.get(name, ()))
 

@@ -96,11 +96,13 @@ class RowMover:
         if key and values:
             stored = {name: f"{table}.{db.quote_name(name)}" for name in staged}
             conditions = [f"{stored[name]} = {staged[name]}" for name in key]
-            conditions.append(db.build_row_difference([stored[name] for name in values], [*values.values()]) or "1 = 1")
+            conditions.append(
+                db.writer.build_row_difference([stored[name] for name in values], [*values.values()]) or "1 = 1"
+            )
             other = f"{self.schemas.quote_table(move.staging)} AS staged"
             assignments = {db.quote_name(name): value for name, value in values.items()}
             only = await self.schemas.quote_only(move.name)
-            await db.execute(db.build_joined_update(only, other, " AND ".join(conditions), assignments))
+            await db.execute(db.writer.build_joined_update(only, other, " AND ".join(conditions), assignments))
 
     def _order_moves(
         self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]]
@@ -206,7 +208,7 @@ class RowMover:
         recursive = any(key.parent == key.child for _, key in keys)
         checkable = all({*key.columns} <= {*move.columns} for move, key in keys)
         suspends = len(moves) > 1 or (recursive and checkable) or (keys and not db.enforces_foreign_keys)
-        async with db.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
+        async with db.writer.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
             await self._execute_inserts(moves, inserts)
         for move, key in keys if suspended else ():
             stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
@@ -220,11 +222,11 @@ class RowMover:
         if updating and not self.keeps_rows:
             with contextlib.suppress(Permanent):
                 async with self.db.savepoint(name="collect_attempt"):
-                    await self.db.execute_together(inserts)
+                    await self.db.writer.execute_together(inserts)
                 return
             for move in updating:
                 await self._park_values(move)
-        await self.db.execute_together(inserts)
+        await self.db.writer.execute_together(inserts)
 
     async def _park_values(self, move: TableMove) -> None:
         """Give the unique columns that are about to change values that no row needs, as far as their checks allow."""
@@ -269,8 +271,12 @@ class RowMover:
         rows = f"SELECT * FROM (SELECT {aliased} {move.staged.text}) AS moved WHERE 1 = 1"
         frozen = (await self.schemas.read_write_rules(move.name)).frozen
         updated = [column for column in move.columns if column not in frozen]
-        end = db.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key) if move.key else ""
-        into = db.build_insert_prefix(self.schemas.quote_table(move.name), db.quote_columns(move.columns))
+        end = (
+            db.writer.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key)
+            if move.key
+            else ""
+        )
+        into = db.writer.build_insert_prefix(self.schemas.quote_table(move.name), db.quote_columns(move.columns))
         return SqlCondition(f"{into} {rows} {end}", move.staged.values)
 
 

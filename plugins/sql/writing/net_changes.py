@@ -136,7 +136,7 @@ class ChangeWriter(ShardWriter):
         assignments = []
         parameters = []
         for column, value in zip(columns, row, strict=True):
-            placeholder, *bound = ("NULL",) if value is None else self.db.bind_encoded(column, value)
+            placeholder, *bound = ("NULL",) if value is None else self.db.writer.bind_encoded(column, value)
             assignments.append(f"{column.quoted} = {placeholder}")
             parameters += bound
         table = await self.schemas.quote_only(name)
@@ -236,7 +236,7 @@ class ChangeWriter(ShardWriter):
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
-            where = db.match_encoded_keys(columns, keys[start : start + ROWS_PER_STATEMENT])
+            where = db.writer.match_encoded_keys(columns, keys[start : start + ROWS_PER_STATEMENT])
             await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT {listed} FROM {table} WHERE {where.text}", *where.values)
 
     async def _create_scratch_table(self, name: str, selected: str) -> None:
@@ -256,7 +256,7 @@ class ChangeWriter(ShardWriter):
         names = [f"_collect_{index}" for index in range(len(columns))]
         aliased = ", ".join(f"{column.quoted} AS {name}" for column, name in zip(columns, names, strict=True))
         await self._create_scratch_table(STAGED_VALUES, f"{aliased} FROM {table}")
-        await self.db.insert_rows(
+        await self.db.writer.insert_rows(
             None, STAGED_VALUES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
         )
         yield [f"{STAGED_VALUES}.{name}" for name in names]
@@ -278,12 +278,14 @@ class ChangeWriter(ShardWriter):
         columns, rows = await self._encode_fields(write, fields)
         only = await self.schemas.quote_only(self.get_table(write.name))
         if columns and len(rows) <= MAX_SINGLE_UPDATES:
-            await db.update_rows(only, key_columns, keys, columns, rows)
+            await db.writer.update_rows(only, key_columns, keys, columns, rows)
         elif columns:
             async with self._stage_values(table, [*key_columns, *columns], map(operator.add, keys, rows)) as staged:
                 assigned = dict(zip((column.quoted for column in columns), staged[len(key_columns) :], strict=True))
                 await db.execute(
-                    db.build_joined_update(only, STAGED_VALUES, join_on_key(table, key_columns, staged), assigned)
+                    db.writer.build_joined_update(
+                        only, STAGED_VALUES, join_on_key(table, key_columns, staged), assigned
+                    )
                 )
 
     async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
@@ -303,13 +305,13 @@ class ChangeWriter(ShardWriter):
             )
             joined = f"{MOVED_ROWS} JOIN {indexed} ON {join_on_key(MOVED_ROWS, key, staged)}"
             rows = f"SELECT * FROM (SELECT {aliased} FROM {joined}) AS moved WHERE 1 = 1"
-            into = db.build_insert_prefix(table, db.quote_columns(names))
-            await db.execute(f"{into} {rows} {db.build_upsert_clause(names, key_names)}")
+            into = db.writer.build_insert_prefix(table, db.quote_columns(names))
+            await db.execute(f"{into} {rows} {db.writer.build_upsert_clause(names, key_names)}")
 
     async def _require_rows(self, table: str, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> None:
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
             chunk = keys[start : start + ROWS_PER_STATEMENT]
-            where = self.db.match_encoded_keys(columns, chunk)
+            where = self.db.writer.match_encoded_keys(columns, chunk)
             [[count]] = await self.db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)
             if count < len(chunk):
                 raise Permanent(f"the change has only some values, and {table} lacks its row", code="refused")
@@ -321,7 +323,9 @@ class ChangeWriter(ShardWriter):
         table = self.get_table(write.name)
         columns, rows = await self._encode_fields(write, [name for name in write.values if name not in CHANGE_FIELDS])
         for row in rows:
-            if not await self.db.delete_one_row(self.schemas.quote_table(table), [*zip(columns, row, strict=True)]):
+            if not await self.db.writer.delete_one_row(
+                self.schemas.quote_table(table), [*zip(columns, row, strict=True)]
+            ):
                 raise Permanent(f"table {write.name} has no row with the values of this deleted one", code="refused")
         await self.state.record_deletions(table, len(rows))
 

@@ -112,7 +112,7 @@ class TableOwnership(SinkPart):
             insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {rows}"
             task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED) else self.task
             values = [value for column in columns for value in (task, name, claim.value, column)]
-            await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
+            await self.db.execute(f"{insert} {self.db.writer.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
 
     async def drop_staging_table(self, name: str, staging: str) -> None:
         await self.schemas.drop_table(staging)
@@ -253,7 +253,7 @@ class TableOwnership(SinkPart):
         claimed = f"SELECT 1 FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER} LIMIT 1"
         schema, _ = self.db.locate_table(self.schemas.schema, name)
         await self.schemas.ensure_schema(name)
-        for other in (self.schemas.name_sibling(name, table) for table in await self.db.list_tables(schema)):
+        for other in (self.schemas.name_sibling(name, table) for table in await self.db.catalog.list_tables(schema)):
             is_twin = other != name and other.casefold() == name.casefold()
             if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):
                 raise build_twin_error("table", name, other)

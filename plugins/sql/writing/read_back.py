@@ -88,8 +88,8 @@ class TableCopy(SinkPart):
             keeps_old_rows=stored.keeps_old_rows and (self.copy.mode == "append" or self.on_delete == "keep"),
             added_fields=tuple(column.name for folded, column in columns.items() if written and folded not in written),
             is_shared=is_shared,
-            nulled_values=() if self.db.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
-            binary_json_columns=tuple(field.name for field in schema.fields if self.db.is_binary_json(field)),
+            nulled_values=() if self.db.writer.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
+            binary_json_columns=tuple(field.name for field in schema.fields if self.db.writer.is_binary_json(field)),
         )
 
     async def was_erased(self) -> bool:
@@ -182,9 +182,11 @@ class TableCopy(SinkPart):
         try:
             value = convert_value(value, column.value_type)
         except ValueError:
-            if self.db.typed and not (type(value) is int and self.db.is_verbatim(column.field, column.field)):
+            if self.db.typed and not (type(value) is int and self.db.writer.is_verbatim(column.field, column.field)):
                 raise
-        return match_keys(self.db, [column], [self.db.encode_column(column, [value])], self.db.bind_encoded)
+        return match_keys(
+            self.db, [column], [self.db.writer.encode_column(column, [value])], self.db.writer.bind_encoded
+        )
 
     # ---- repairing
 
@@ -196,7 +198,7 @@ class TableCopy(SinkPart):
         assert table is not None
         is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])
         targets, run = await self._find_targets()
-        await db.enforce_constraints()
+        await db.writer.enforce_constraints()
         writer, writes = await self._prepare_writes(repair.rows, run, is_unique=is_unique)
         written = [] if is_unique else [[record[field] for field in self.copy.key] for record in repair.rows.records]
         async with db.transaction():
@@ -205,7 +207,7 @@ class TableCopy(SinkPart):
             )
             if digest_rows([batch async for batch in self.read_rows(repair.selection)]) != repair.digest:
                 return False
-            await db.make_constraints_immediate()
+            await db.writer.make_constraints_immediate()
             await self._remove_rows(key, repair.deleted, self.on_delete)
             await self._remove_rows(key, written, "delete")
             for refusal in await writer.write(writes, search=False):

@@ -29,7 +29,7 @@ async def find_references(db: Database, schemas: SchemaManager, name: str) -> Re
     if await schemas.describe_table(name) is None:
         return References(place=place)
     keys = await schemas.find_foreign_keys(name, incoming=False)
-    triggers = await db.read_triggers(schemas.schema, name)
+    triggers = await db.catalog.read_triggers(schemas.schema, name)
     return References(
         place=place,
         parents=[key.parent for key in keys],

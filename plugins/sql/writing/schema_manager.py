@@ -95,14 +95,14 @@ class SchemaManager:
         """Create the schema of a table with a qualified name, if it is missing."""
         schema, _ = self._db.locate_table(self.schema, name)
         if self.schema == ALL_SCHEMAS and schema and schema not in self._created_schemas:
-            await self._db.create_schema(schema)
+            await self._db.editor.create_schema(schema)
             self._created_schemas.add(schema)
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
         if name not in self._tables:
             async with self._db.combine_statements():
-                if table := await self._db.describe_table(self.schema, name):
+                if table := await self._db.catalog.describe_table(self.schema, name):
                     self._require_site_column(name, table)
                     if table.user_rows and name == self.context.options.table:
                         self.own_rows = SqlCondition(table.user_rows)
@@ -151,14 +151,14 @@ class SchemaManager:
             return await self.describe_table(name)
         self.forget_table(name)
         async with self._db.combine_statements():
-            if (version := await self._db.read_table_version(self.schema, name)) is None:
+            if (version := await self._db.catalog.read_table_version(self.schema, name)) is None:
                 return None
             self._versions[name] = version
             return await self.describe_table(name)
 
     async def is_table_current(self, name: str) -> bool:
         """Check that a table is as `track_table` has described it. If it is not, forget the description."""
-        if await self._db.read_table_version(self.schema, name) == self._versions.get(name):
+        if await self._db.catalog.read_table_version(self.schema, name) == self._versions.get(name):
             return True
         self.forget_table(name)
         return False
@@ -168,14 +168,14 @@ class SchemaManager:
         if field.native is None:
             return field
         system, declaration = field.native
-        if system != (self._db.choose_column(Field("", TEXT)).native or ("",))[0]:
+        if system != (self._db.editor.choose_column(Field("", TEXT)).native or ("",))[0]:
             return replace(field, native=None)
         if self.site:
-            if (allowed := self._db.restrict_declaration(declaration)) is None:
+            if (allowed := self._db.editor.restrict_declaration(declaration)) is None:
                 return replace(field, native=None)
             declaration = allowed
         if declaration not in self._declarations:
-            self._declarations[declaration] = await self._db.resolve_declaration(declaration)
+            self._declarations[declaration] = await self._db.editor.resolve_declaration(declaration)
         resolved = self._declarations[declaration]
         return replace(field, native=None if resolved is None else (system, resolved))
 
@@ -183,14 +183,14 @@ class SchemaManager:
         """Read the rules of a table. A table that does not exist has none."""
         if name not in self._rules and await self.describe_table(name) is not None:
             async with self._db.combine_statements():
-                self._rules[name] = await self._db.read_write_rules(self.schema, name)
+                self._rules[name] = await self._db.catalog.read_write_rules(self.schema, name)
         return self._rules.get(name, WriteRules())
 
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
         """Find the foreign keys of a table, or with `incoming` those that refer to it."""
         own_schema, _ = self._db.locate_table(self.schema, name)
         pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
-        rows = await self._db.read_foreign_keys(self.schema, name, incoming=incoming)
+        rows = await self._db.catalog.read_foreign_keys(self.schema, name, incoming=incoming)
         for key, schema, other, child, parent, *is_partial in rows:
             quoted = self._db.quote_table(schema or own_schema, other)
             pairs.setdefault((key, quoted, any(is_partial)), []).append((child, parent))
@@ -219,7 +219,7 @@ class SchemaManager:
                 await self.ensure_schema(name)
                 await db.execute(self.build_create_table(name, columns, key))
                 return True
-            async with db.lock_definition(quoted_name):
+            async with db.editor.lock_definition(quoted_name):
                 if not await self.is_table_current(name):
                     return False
                 if changed := [column for column in columns if db.fold_case(column.name) in known]:
@@ -233,7 +233,7 @@ class SchemaManager:
         except Permanent as error:
             if not self.site or table is None or error.code not in ("value", "refused"):
                 raise
-            listed = ", ".join(map(db.format_column, columns)) or "a unique index"  # the error may quote any row
+            listed = ", ".join(map(db.editor.format_column, columns)) or "a unique index"  # the error may quote any row
             raise Permanent(f"table {name} cannot get {listed}; change it by hand", code=error.code) from None
         finally:
             self.forget_table(name)
@@ -252,7 +252,7 @@ class SchemaManager:
         wanted = {
             folded: column.field for folded, column in (await self.describe_columns(name)).items() if folded in fields
         }
-        wanted[SHARD_COLUMN] = self._db.choose_column(Field(SHARD_COLUMN, TEXT))
+        wanted[SHARD_COLUMN] = self._db.editor.choose_column(Field(SHARD_COLUMN, TEXT))
         for _ in range(MAX_ALTER_ATTEMPTS):
             known = index_columns(self._db, table := await self.track_table(staging))
             changes = [
@@ -272,13 +272,13 @@ class SchemaManager:
         await self.alter_table(name, table, TableChange(columns))
 
     async def alter_table(self, name: str, table: TableSchema, change: TableChange) -> None:
-        """Call `Database.alter_table`, and name the remedy if it fails."""
+        """Call `DatabaseEditor.alter_table`, and name the remedy if it fails."""
         try:
-            await self._db.alter_table(self.schema, name, table, change)
+            await self._db.editor.alter_table(self.schema, name, table, change)
         except Permanent as error:
             if error.code != "query":
                 raise
-            listed = ", ".join(map(self._db.format_column, change.columns)) or "another primary key"
+            listed = ", ".join(map(self._db.editor.format_column, change.columns)) or "another primary key"
             remedy = "drop the view or the constraint that depends on it, run the task, and create that again"
             raise Permanent(f"the source now needs {listed}: {error}; {remedy}", code="schema-changed") from error
         finally:
@@ -299,9 +299,9 @@ class SchemaManager:
         """
         if await self.describe_table(staging) is None:
             with contextlib.suppress(Permanent):  # also if another shard was faster
-                await self._db.copy_table_definition(self.schema, name, staging, unchecked)
+                await self._db.editor.copy_table_definition(self.schema, name, staging, unchecked)
         if await self.describe_table(staging) is not None:
-            add = self._build_add_column(staging, self._db.choose_column(Field(SHARD_COLUMN, TEXT)))
+            add = self._build_add_column(staging, self._db.editor.choose_column(Field(SHARD_COLUMN, TEXT)))
             await self._apply_ddl(staging, lambda table: [] if table and SHARD_COLUMN in table.columns else [add])
 
     async def add_batch_column(self, staging: str) -> None:
@@ -310,7 +310,7 @@ class SchemaManager:
         def plan_ddl(table: TableSchema | None) -> list[str]:
             assert table is not None
             if BATCH_COLUMN not in table.columns:
-                return [self._build_add_column(staging, self._db.choose_column(Field(BATCH_COLUMN, INT64)))]
+                return [self._build_add_column(staging, self._db.editor.choose_column(Field(BATCH_COLUMN, INT64)))]
             index = f"{self._name_index(staging, 'batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
             return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
 
@@ -375,7 +375,7 @@ class SchemaManager:
     def build_create_table(
         self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True
     ) -> str:
-        parts = [*map(self._db.format_column, columns)]
+        parts = [*map(self._db.editor.format_column, columns)]
         parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
         create = "CREATE TABLE IF NOT EXISTS" if if_missing else "CREATE TABLE"
         return f"{create} {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
@@ -391,7 +391,7 @@ class SchemaManager:
         return [f"CREATE UNIQUE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_columns(key)})"]
 
     def _build_add_column(self, name: str, column: Field) -> str:
-        added = self._db.format_column(replace(column, nullable=True))
+        added = self._db.editor.format_column(replace(column, nullable=True))
         return f"ALTER TABLE {self.quote_table(name)} ADD COLUMN {added}"
 
     def check_column_names(self, table: str, fields: Collection[str]) -> None:

@@ -26,7 +26,7 @@ async def commit_and_publish(
     """See `CommitsAndPublishes`. `pending`: the records for each table. The run must not delete any rows."""
     db = writer.db
     schemas = writer.schemas
-    await db.enforce_constraints()
+    await db.writer.enforce_constraints()
     schemas.may_alter = False
     try:
         tables = await _store_run(writer, publisher, pending, to)
@@ -36,7 +36,7 @@ async def commit_and_publish(
         tables = None
     finally:
         schemas.may_alter = True
-    await db.enforce_constraints(enabled=not writer.staged)
+    await db.writer.enforce_constraints(enabled=not writer.staged)
     if tables is not None:
         await publisher.drop_leftovers(tables)
     return tables is not None
@@ -59,7 +59,7 @@ async def _store_run(
         require_position(stored.position if stored else None, None)
         if not adds_rows or stored is None:
             return None
-        await db.make_constraints_immediate()
+        await db.writer.make_constraints_immediate()
         if refusals := await direct.write(writes, search=False):
             raise refusals[0].error
         checkpoint = Checkpoint(to.position, publisher.run.records, to.max_cursor)

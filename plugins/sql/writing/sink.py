@@ -260,7 +260,7 @@ class SqlSink(
                 stored = NEW_CHECKPOINT
                 await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
         if not staged:
-            await db.enforce_constraints()
+            await db.writer.enforce_constraints()
         if context.changes and context.mode == "upsert":
             self._mirror = Mirror(
                 db,
@@ -351,7 +351,7 @@ class SqlSink(
             except _RolledBack as rolled_back:
                 if search:
                     errors = [
-                        RecordError(write.records[0], self._writer.db.describe_refusal(error), code=error.code)
+                        RecordError(write.records[0], self._writer.db.writer.describe_refusal(error), code=error.code)
                         for write, error in rolled_back.refusals
                     ]
                     raise self._discard_refused_records(errors) from None
@@ -452,7 +452,7 @@ class SqlSink(
             return SinkContent()
         db = await connect_sink_reader(self.context, allow_hidden_rows=True)
         try:
-            table = await db.describe_table(schema, name)
+            table = await db.catalog.describe_table(schema, name)
             where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
             first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
             has_rows = table is not None and bool(await db.fetch_rows(first_row))
@@ -473,8 +473,8 @@ class SqlSink(
         db = await self._ensure_connected(task)
         name = self.options.table
         await self._ownership.refresh_claims()
-        columns = self._ownership.list_written_columns(name, await db.describe_table(self.options.schema, name))
-        return await db.digest_table(await self._schemas.quote_only(name), columns) if columns else ""
+        columns = self._ownership.list_written_columns(name, await db.catalog.describe_table(self.options.schema, name))
+        return await db.reader.digest_table(await self._schemas.quote_only(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
@@ -627,7 +627,7 @@ class SqlSink(
             self._schemas = SchemaManager(self._db, self.context)
             place = await locate_state(self._db, options.schema)
             if place.lacks_schema and options.schema:
-                await self._db.ensure_schema(options.schema)
+                await self._db.editor.ensure_schema(options.schema)
                 place = await locate_state(self._db, options.schema)
             self._state = StateTables(self._db, place, task, options.table, site=self.context.site)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
@@ -639,7 +639,7 @@ class SqlSink(
                 if error.code != "source-missing":
                     raise
                 if options.schema:
-                    await self._db.ensure_schema(options.schema)
+                    await self._db.editor.ensure_schema(options.schema)
                 await self._state.ensure_tables()
                 await self._ownership.ensure_claims_table()
                 await self._load_state(self._db)
@@ -681,7 +681,7 @@ class SqlSink(
             await state.check_fence(context)
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
             require_position(stored.position, expected)
-            await db.make_constraints_immediate()
+            await db.writer.make_constraints_immediate()
             for name, part in writes.items():
                 with self._names.blame(name):
                     refusals = await self._writer.write(part, search=search)

@@ -160,7 +160,7 @@ class _SmallTable:
         """Check that the task has created this table, and would create it in the same way now."""
         planned = self.schemas.columns
         is_same = len(table.columns) == len(planned) and all(
-            map(self.db.is_declared_as, table.columns.values(), planned)
+            map(self.db.editor.is_declared_as, table.columns.values(), planned)
         )
         is_claimed = all(
             self.ownership.get_claimed_columns(self.name, claim) <= state.claims.get((self.name, claim), set())
@@ -237,7 +237,7 @@ class _Group:
     ) -> tuple[dict[_SmallTable, StoredTarget], Mapping[str, TableSchema]]:
         """Return the ordinary cases with their states, and the descriptions of the tables that exist."""
         db = self.db
-        await db.mark_targets([name_target(self.schema, table.name) for table in tables])
+        await db.writer.mark_targets([name_target(self.schema, table.name) for table in tables])
         states = await self.states.read_targets([table.name for table in tables], locks=True)
         allowed = []
         for table in tables:
@@ -251,9 +251,11 @@ class _Group:
         if not allowed:
             return {}, {}
         names = [table.name for table in allowed]
-        existing = await db.describe_tables(self.schema, [*names, *filter(None, (states[n].staging for n in names))])
-        plain = await db.find_plain_tables(self.schema, [name for name in names if name in existing])
-        spellings = Counter(name.casefold() for name in {*await db.list_tables(self.schema), *names})
+        existing = await db.catalog.describe_tables(
+            self.schema, [*names, *filter(None, (states[n].staging for n in names))]
+        )
+        plain = await db.catalog.find_plain_tables(self.schema, [name for name in names if name in existing])
+        spellings = Counter(name.casefold() for name in {*await db.catalog.list_tables(self.schema), *names})
         chosen = {}
         for table in allowed:
             state = states[table.name]
@@ -279,7 +281,7 @@ class _Group:
                 await db.execute(table.build_create_table())
             for table in filled:
                 await db.execute(f"DELETE FROM {db.quote_table(self.schema, table.name)}")
-            described = {**existing, **await db.describe_tables(self.schema, [table.name for table in missing])}
+            described = {**existing, **await db.catalog.describe_tables(self.schema, [table.name for table in missing])}
             for table in chosen:
                 await table.insert_rows(described[table.name])
         for table in chosen:
@@ -307,7 +309,7 @@ class _Group:
         await states.insert_rows(COUNTS, counts, key=["target", "name"])
         await self._store_claims(tables, [*TableClaim])
         digested = {table.name: table.list_digested_columns() for table in tables if table.run.needs_fingerprint}
-        digests = await self.db.digest_tables(self.schema, digested)
+        digests = await self.db.reader.digest_tables(self.schema, digested)
         identities = [
             {"target": table.name, "identity": table.run.build_identity(digests.get(table.name, ""))}
             for table in tables
@@ -369,14 +371,14 @@ async def inspect_tables(
                 states = await StoredTargets(db, place, task).read_targets(names, locks=False)
             else:
                 states = {name: StoredTarget() for name in names}
-            existing = await db.describe_tables(schema, [*states])
+            existing = await db.catalog.describe_tables(schema, [*states])
             contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
             owned = {name: columns for name in existing if (columns := _list_own_columns(db, name, existing, states))}
             for name, rows in (await _count_rows(db, schema, [*owned])).items():
                 if rows == states[name].min_rows and rows < MAX_VERIFIED_ROWS:
                     contents[name] = SinkContent(history=states[name].history, has_records=rows > 0)
             wanted = {name: owned[name] for name, content in contents.items() if needs_fingerprint(content)}
-            digests = await db.digest_tables(schema, wanted)
+            digests = await db.reader.digest_tables(schema, wanted)
     finally:
         await db.close()
     return {name: InspectedTable(content, digests.get(name, "")) for name, content in contents.items()}

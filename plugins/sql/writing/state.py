@@ -79,7 +79,7 @@ class StateTables:
 
     async def refuse_older_tables(self) -> None:
         """Raise Permanent if the state tables name no format. It reads the catalogue, so call it after an error."""
-        table = await self._db.describe_table(self.place.schema, TARGETS + self.place.suffix)
+        table = await self._db.catalog.describe_table(self.place.schema, TARGETS + self.place.suffix)
         if table is not None and "state_format" not in table.columns:
             self.require_format(0)
 
@@ -99,7 +99,7 @@ class StateTables:
             try:
                 async with self._db.combine_statements():
                     if self.place.schema == STATE_SCHEMA:
-                        await self._db.ensure_state_schema()
+                        await self._db.editor.ensure_state_schema()
                     for name, columns in _COLUMNS.items():
                         definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
                         await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
@@ -199,7 +199,7 @@ class StateTables:
 
     async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
         """Insert or update a row. `key`: the columns of the primary key besides task and target."""
-        await self._db.upsert_row(self.quoted_names[table], {**self._scope, **row}, (*self._scope, *key))
+        await self._db.writer.upsert_row(self.quoted_names[table], {**self._scope, **row}, (*self._scope, *key))
 
     async def list_tables(self) -> list[str]:
         """List the user's tables that the task's runs have filled, sorted."""

@@ -56,7 +56,7 @@ async def is_swappable(ownership: TableOwnership, name: str) -> bool:
     schemas = ownership.schemas
     if not (ownership.db.swaps_tables and ownership.has_claim(name, TableClaim.PUBLISHED)):
         return False
-    return not await ownership.find_fixed_columns(name) and await ownership.db.is_swappable(schemas.schema, name)
+    return not await ownership.find_fixed_columns(name) and await ownership.db.editor.is_swappable(schemas.schema, name)
 
 
 async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequence[str]) -> bool:
@@ -65,10 +65,10 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
     schemas = ownership.schemas
     schemas.forget_table(name)
     exists = await schemas.describe_table(name) is not None
-    if exists and not (await is_swappable(ownership, name) and await db.wait_for_readers()):
+    if exists and not (await is_swappable(ownership, name) and await db.editor.wait_for_readers()):
         return False
     refusal = await add_primary_key(ownership, staging, key)
-    if not await db.swap_tables(schemas.schema, name, staging, dropped_column=SHARD_COLUMN):
+    if not await db.editor.swap_tables(schemas.schema, name, staging, dropped_column=SHARD_COLUMN):
         return False
     for table in (name, staging):
         schemas.forget_table(table)

@@ -100,8 +100,8 @@ class StoredTargets:
         """Insert rows of the task. With a `key`, the primary key without `task`, update those that exist."""
         if rows:
             columns = {"task": [self.task] * len(rows)} | {field: [row[field] for row in rows] for field in rows[0]}
-            on_conflict = self.db.build_upsert_clause([*columns], ["task", *key]) if key else ""
-            await self.db.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
+            on_conflict = self.db.writer.build_upsert_clause([*columns], ["task", *key]) if key else ""
+            await self.db.writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
 
     async def forget_runs(self, names: Sequence[str]) -> None:
         """Delete the positions and the tables of the last runs of settled targets."""

@@ -175,7 +175,7 @@ class RowTransfer:
         for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
             staging, columns = self._staged[name]
             references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
-            if any(references) or await db.read_triggers(schemas.schema, name):
+            if any(references) or await db.catalog.read_triggers(schemas.schema, name):
                 raise Permanent(
                     f"table {name!r} needs new types or a new key, but has foreign keys or triggers; drop these, "
                     "run the task, and create them again",
@@ -382,7 +382,7 @@ def _where_erasure_value(db: Database, column: Column, erasure: Erasure) -> SqlC
 
 def _where_erasure_age(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
     if db.typed and column.kind in TIME_KINDS:
-        placeholder, value = db.bind_value(column, erasure.before)
+        placeholder, value = db.reader.bind_value(column, erasure.before)
         return SqlCondition(f"{column.quoted} < {placeholder}", (value,))
     if db.typed and column.kind != "text":
         raise Permanent(f"column {column.name} is {column.type}; name a field with times", code="options")

@@ -33,7 +33,7 @@ async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> lis
     """Carry out the moves, and undo what triggers do to the copied values. Returns a warning for each that stays."""
     db = mover.db
     schemas = mover.schemas
-    triggers = {move.name: await db.read_triggers(schemas.schema, move.name) for move in moves}
+    triggers = {move.name: await db.catalog.read_triggers(schemas.schema, move.name) for move in moves}
     written = {name: find_written_tables("\n".join(code for _, code in rows)) for name, rows in triggers.items()}
     writers = {name: [other for other in written if strip_schema(name) in written[other]] for name in triggers}
     triggered = {name: others for name in writers if (others := {*writers[name]} - {name})}
@@ -66,14 +66,16 @@ async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableM
     if not comparable or schemas.site:
         return False
     only = await schemas.quote_only(move.name)
-    stored = await db.digest_table(only, [table.columns[name] for name in comparable])
-    staged = await db.digest_table(schemas.quote_table(move.staging), [move.columns[name] for name in comparable])
+    stored = await db.reader.digest_table(only, [table.columns[name] for name in comparable])
+    staged = await db.reader.digest_table(
+        schemas.quote_table(move.staging), [move.columns[name] for name in comparable]
+    )
     return stored != staged
 
 
 async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, fields: Collection[str]) -> None:
     """Warn if a trigger appears to set one of these columns. It is for writes that cannot be compared afterwards."""
-    for trigger, code in await db.read_triggers(schemas.schema, name):
+    for trigger, code in await db.catalog.read_triggers(schemas.schema, name):
         assigned = find_assigned_columns(code)
         if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
             assigned |= {*re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower())}

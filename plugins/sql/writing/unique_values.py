@@ -106,7 +106,9 @@ class MirrorWriter(ChangeWriter):
             changes = f"({table}.{column.quoted} <> {new} OR {new} IS NULL)"
             condition = f"{join_on_key(table, columns[:-1], key)} AND {changes}"
             only = await self.schemas.quote_only(name)
-            await self.db.execute(self.db.build_joined_update(only, STAGED_VALUES, condition, {column.quoted: parked}))
+            await self.db.execute(
+                self.db.writer.build_joined_update(only, STAGED_VALUES, condition, {column.quoted: parked})
+            )
 
     # ---- without spare values
 
@@ -117,7 +119,7 @@ class MirrorWriter(ChangeWriter):
         described = await self.schemas.describe_table(name)
         if described is None or described.has_hidden_columns or described.inherited:
             return
-        if await self.schemas.find_foreign_keys(name, incoming=True) or await db.read_triggers(
+        if await self.schemas.find_foreign_keys(name, incoming=True) or await db.catalog.read_triggers(
             self.schemas.schema, name
         ):
             return
@@ -134,13 +136,13 @@ class MirrorWriter(ChangeWriter):
             async with self._stage_values(table, columns, rows) as staged:
                 selected = f"({key_names}) IN (SELECT {', '.join(staged[: len(key)])} FROM {STAGED_VALUES})"
                 await db.execute(f"INSERT INTO {_TAKEN_ROWS} SELECT {listed} FROM {table} WHERE {selected}")
-                await db.delete_where({table: SqlCondition(selected)})
+                await db.writer.delete_where({table: SqlCondition(selected)})
                 if assigned := {
                     column.quoted: value for column, value in [*zip(columns, staged, strict=True)][len(key) :]
                 }:
                     condition = join_on_key(_TAKEN_ROWS, key, staged)
-                    await db.execute(db.build_joined_update(_TAKEN_ROWS, STAGED_VALUES, condition, assigned))
-        await db.execute(f"{db.build_insert_prefix(table, listed)} SELECT {listed} FROM {_TAKEN_ROWS}")
+                    await db.execute(db.writer.build_joined_update(_TAKEN_ROWS, STAGED_VALUES, condition, assigned))
+        await db.execute(f"{db.writer.build_insert_prefix(table, listed)} SELECT {listed} FROM {_TAKEN_ROWS}")
         await self.drop_scratch_table(_TAKEN_ROWS)
 
 

@@ -189,7 +189,7 @@ class ShardWriter(SinkPart):
         names = set[str]().union(*records)
         keys = {type(record.get(field)) for field in self.context.key for record in records}
         suspect = keys & {list, dict, type(None)} or not all(map(is_column_name, names))
-        if not text or suspect or self.db.may_refuse_values(records, text):
+        if not text or suspect or self.db.writer.may_refuse_values(records, text):
             for record in records:
                 self._validate_record(record)
         return len(text) or sum(len(str(record)) for record in records)
@@ -212,7 +212,7 @@ class ShardWriter(SinkPart):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
                 to_json(to_json_value(value))
-                reason = self.db.explain_refusal(value)
+                reason = self.db.writer.explain_refusal(value)
             except (TypeError, ValueError, OverflowError) as error:
                 reason = f"cannot be stored: {error}"
             if reason:
@@ -228,7 +228,7 @@ class ShardWriter(SinkPart):
             if self._key and not self.schemas.site:
                 await self.ownership.record_existing_rows(name)
             needs_rollback = self.context.changes or not self._key
-            if needs_rollback and (reason := await self.db.explain_missing_rollback(self.schemas.schema, name)):
+            if needs_rollback and (reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name)):
                 risk = "leave a transaction half applied" if self._key else "store records twice"
                 self.schemas.context.warn(f"a crash can {risk}: {reason}")
             async with self.db.transaction():
@@ -244,7 +244,7 @@ class ShardWriter(SinkPart):
         """Give an empty stream its table, or its new types. If types are missing, the first record must choose them."""
         await self.open_destination(name)
         names = [field.name for field in schema.fields]
-        typed = all(field.type != NULL or self.db.choose_column(field).native for field in schema.fields)
+        typed = all(field.type != NULL or self.db.editor.choose_column(field).native for field in schema.fields)
         if typed and {*self._key} <= {*names} and all(map(is_column_name, names)):
             await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
@@ -266,7 +266,7 @@ class ShardWriter(SinkPart):
     async def expect_new_keys(self, name: str, writes: list[TableWrite]) -> list[TableWrite]:
         """Turn the upserts into a table into inserts, if that is faster. If they are refused, upsert after all."""
         is_large = sum(len(write.records) for write in writes) >= MIN_PLAIN_INSERT_ROWS
-        if is_large and await self.db.prefers_plain_insert(self.schemas.schema, self._destinations[name].table):
+        if is_large and await self.db.writer.prefers_plain_insert(self.schemas.schema, self._destinations[name].table):
             return [replace(write, expects_new_keys=True) for write in writes]
         return writes
 
@@ -357,7 +357,7 @@ class ShardWriter(SinkPart):
     async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
         """Raise Retryable if the values were converted for other types than the columns have now."""
         for table in {self._destinations[write.name].table for write in writes}:
-            await self.db.share_definition(self.schemas.quote_table(table))
+            await self.db.editor.share_definition(self.schemas.quote_table(table))
             if not await self.schemas.is_table_current(table):
                 raise Retryable(f"{self.db.label}: another shard has changed the table {table}", code="conflict")
 
@@ -408,7 +408,7 @@ class ShardWriter(SinkPart):
         for field in fields.keys() - table.column_names:
             table = table.append_column(field, build_array([None] * len(table), fields[field].value_type))
         table = table.select([*fields])
-        return table if self.db.can_insert_table([*fields.values()], table) else None
+        return table if self.db.writer.can_insert_table([*fields.values()], table) else None
 
     async def _fit_batch(
         self, name: str, batch: Batch, *, columnar: bool = False, partial: bool = False
@@ -594,8 +594,8 @@ class ShardWriter(SinkPart):
         columns = await self._find_columns(table, [*self._key, version])
         encoded = [self._encode_column(columns[field], write.values[field]) for field in (*self._key, version)]
         for *key, value in (row for row in zip(*encoded, strict=True) if row[-1] is not None):
-            where = match_keys(db, [columns[field] for field in self._key], [key], db.bind_encoded)
-            placeholder, bound = db.bind_encoded(columns[version], value)
+            where = match_keys(db, [columns[field] for field in self._key], [key], db.writer.bind_encoded)
+            placeholder, bound = db.writer.bind_encoded(columns[version], value)
             condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
             statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
             if await db.fetch_rows(statement, *where.values, bound):
@@ -665,22 +665,22 @@ class ShardWriter(SinkPart):
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
         schema = self.schemas.schema
         upserts = self._key and not write.expects_new_keys
-        on_conflict = self.db.build_changing_upsert_clause(schema, table, updated, self._key) if upserts else ""
+        on_conflict = self.db.writer.build_changing_upsert_clause(schema, table, updated, self._key) if upserts else ""
         if write.encoded_fields:
             assert isinstance(write.records, EncodedRows)
             lines = ExtendedLines(write.records.rows, [value for field, value in constants.items() if field in columns])
-            await self.db.insert_lines(schema, table, names, lines, on_conflict)
+            await self.db.writer.insert_lines(schema, table, names, lines, on_conflict)
             return names
         if rows is None:
             values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
             encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
-            await self.db.insert_rows(self.schemas.schema, table, encoded, on_conflict)
+            await self.db.writer.insert_rows(self.schemas.schema, table, encoded, on_conflict)
             return names
         import pyarrow as pa
 
         for field, value in constants.items():
             rows = rows.append_column(field, pa.repeat(value, count))
-        await self.db.insert_table(
+        await self.db.writer.insert_table(
             self.schemas.schema, table, [*columns.values()], rows.select([*columns]), on_conflict
         )
         return names
@@ -702,14 +702,16 @@ class ShardWriter(SinkPart):
         for changes, keys in groups.items():
             for start in range(0, len(keys), ROWS_PER_STATEMENT):
                 chunk = keys[start : start + ROWS_PER_STATEMENT]
-                where = db.match_encoded_keys([columns[field] for field in self._key], chunk)
+                where = db.writer.match_encoded_keys([columns[field] for field in self._key], chunk)
                 if on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)
                     await self.state.record_deletions(destination.table, len(chunk))
                 elif on_delete == "soft_delete":
                     await db.execute(*build_soft_delete(db, only, where.text), *where.values)
                 else:
-                    bound = {columns[field].quoted: db.bind_encoded(columns[field], value) for field, value in changes}
+                    bound = {
+                        columns[field].quoted: db.writer.bind_encoded(columns[field], value) for field, value in changes
+                    }
                     listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
                     values = [value for _, value in bound.values()]
                     await db.execute(f"UPDATE {only} SET {listed} WHERE {where.text}", *values, *where.values)
@@ -721,7 +723,7 @@ class ShardWriter(SinkPart):
     def _encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         """Raise Permanent (code "value") for values that the driver would fail on, or the database would round."""
         try:
-            return self.db.encode_column(column, values)
+            return self.db.writer.encode_column(column, values)
         except (TypeError, ValueError, OverflowError) as error:
             raise Permanent(
                 f"the column {column.name!r} is {column.declaration or 'untyped'}: {error}", code="value"
@@ -745,7 +747,7 @@ def _name_internal_table(*parts: str) -> str:
 def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, Any]:
     """Build the UPDATE that marks rows as deleted, and its first parameter."""
     column = Column(name=DELETED_AT, quoted=db.quote_name(DELETED_AT), kind="timestamp", type="timestamptz")
-    placeholder, now = db.bind_value(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+    placeholder, now = db.reader.bind_value(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
     return f"UPDATE {quoted_name} SET {column.quoted} = {placeholder} WHERE {column.quoted} IS NULL AND ({where})", now
 
 

@@ -77,9 +77,9 @@ class Server:
             await stream.close()
 
     async def describe_columns(self) -> list[Column]:
-        table = await self.db.describe_table(None, "t")
+        table = await self.db.catalog.describe_table(None, "t")
         assert table is not None
-        return [self.db.make_exact(column, print, typed=False) for column in table.columns.values()]
+        return [self.db.reader.make_exact(column, print, typed=False) for column in table.columns.values()]
 
     async def replay_log(self) -> dict[int, Record]:
         """Apply the changes of the table `t`. Each old row must be as the log has left it."""

@@ -11,9 +11,9 @@ async def test_a_change_in_the_last_digit_of_a_float_is_noticed(mariadb: str) ->
     base.run("CREATE TABLE t (n float)", "INSERT INTO t VALUES (1234567)")
     db = await connect_database(make_context(SqlOptions(url=base.url)), pooled=False)
     try:
-        columns = await db.describe_columns("t")
-        before = await db.digest_table("t", columns)
+        columns = await db.catalog.describe_columns("t")
+        before = await db.reader.digest_table("t", columns)
         base.run("UPDATE t SET n = 1234568")
-        assert await db.digest_table("t", columns) != before
+        assert await db.reader.digest_table("t", columns) != before
     finally:
         await db.close()

@@ -197,7 +197,7 @@ async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, m
         for db in others:
             stack.push_async_callback((await db.connect()).close)
             await db.begin_transaction(read_only=False)
-            await db.describe_columns("t")
+            await db.catalog.describe_columns("t")
         monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
         sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
         await others[0].execute("LOCK TABLE _collect._collect_positions")
@@ -214,7 +214,7 @@ async def test_a_large_commit_is_sent_in_short_statements(postgresql: str) -> No
     base.run("CREATE TABLE t (id int, v text, sent timestamptz DEFAULT statement_timestamp())")
     records = [{"id": n, "v": 'a\n"\\.\n' * 10_000} for n in range(40)]
     db = await ConnectionSettings(url=parse_database_url(base.url)).create_database().connect()
-    await db.insert_rows(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
+    await db.writer.insert_rows(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
     await db.close()
     assert base.fetch_rows("SELECT id, v FROM t ORDER BY id") == records
     assert len(base.fetch_rows("SELECT DISTINCT sent FROM t")) > 2

@@ -119,7 +119,7 @@ async def compare_behaviour(move: Move, statements: Sequence[str], settings: Seq
     source = await connect(move.source, "application")
     sink = await connect(move.sink, "application")
     try:
-        await source.enforce_constraints()
+        await source.writer.enforce_constraints()
         for setting in settings:
             await source.execute(setting)
         outcomes = []
