@@ -47,7 +47,7 @@ from node.services.site_uplink.startup import build_policy, is_site
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 
 log = get_logger(__name__)

@@ -41,7 +41,7 @@ from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 
 if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol

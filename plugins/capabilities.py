@@ -26,7 +26,7 @@ from collect_node.plugin import (
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.changes import Alteration
 from collect_node.plugin.data import SinkContent
-from plugins.definitions import Definitions
+from plugins.tables.definitions import Definitions
 
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 

@@ -21,7 +21,7 @@ from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits,
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
-from plugins.option_decoding import build_schema, find_nearest_name
+from plugins.options.decoding import build_schema, find_nearest_name
 from plugins.site_buffer import BUFFER_SINK, SiteBufferSink
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}

@@ -30,9 +30,9 @@ from plugins.duckdb import types as duckdb_types
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
-from plugins.option_decoding import build_schema
+from plugins.options.decoding import build_schema
+from plugins.options.reference import OptionDoc, TableDoc, describe_tables
 from plugins.postgresql import types as postgresql_types
-from plugins.reference import OptionDoc, TableDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
 from plugins.sqlite import types as sqlite_types
 

@@ -23,7 +23,7 @@ from node.spec.functions import DIGEST_MARK
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
-from plugins.option_decoding import decode_options
+from plugins.options.decoding import decode_options
 from plugins.registry import Registry
 
 _ASSIGNABLE_KEYS = frozenset({

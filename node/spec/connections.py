@@ -27,9 +27,9 @@ from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from node.systems import load_systems
-from plugins.credential_names import Certainty, is_credential, rate_credential
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
-from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
+from plugins.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})

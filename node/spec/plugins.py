@@ -31,7 +31,7 @@ from node.spec.placeholders import check_placeholders
 from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
-from plugins.option_decoding import (
+from plugins.options.decoding import (
     HOST_REMEDY,
     OptionErrors,
     check_recipients,

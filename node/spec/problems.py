@@ -11,7 +11,7 @@ from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
-from plugins.credential_names import Certainty, rate_credential
+from plugins.options.credential_names import Certainty, rate_credential
 
 MASK = "***"
 MAX_SHOWN_LENGTH = 200

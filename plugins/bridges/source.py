@@ -37,10 +37,10 @@ from collect_node.plugin import (
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.options import about
-from plugins import messages
 from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.rotation import REFRESH_TOKEN
 from plugins.http.body import decode_json
+from plugins.records import messages
 
 MAX_STATE_BYTES = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""

@@ -28,7 +28,7 @@ from collect_node.plugin.options import about
 from collect_node.plugin.packing import ValueCodec
 from collect_node.plugin.values import count_special_numbers, to_json_value
 from collect_node.schema.channel import FrameKind
-from plugins.selection import RecordFilter, build_record_filter, check_field_exists
+from plugins.reading.selection import RecordFilter, build_record_filter, check_field_exists
 
 MANIFEST = "manifest.json"
 POLL_INTERVAL = 0.01

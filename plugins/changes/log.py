@@ -10,7 +10,7 @@ from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Reje
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
 from plugins.changes.stops import StopsTables
-from plugins.table_names import INTERNAL_PREFIX, matches_name
+from plugins.tables.names import INTERNAL_PREFIX, matches_name
 
 
 class Change(NamedTuple):

@@ -16,8 +16,8 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
 from collect_node.schema.connections import TlsFiles
 from plugins.clickhouse.system import SYSTEM
-from plugins.net import explain_certificate_error, get_route, resolve_host
-from plugins.tls import build_plain_scheme_error, create_client_context
+from plugins.network.net import explain_certificate_error, get_route, resolve_host
+from plugins.network.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     import pyarrow as pa

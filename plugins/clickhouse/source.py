@@ -34,10 +34,10 @@ from plugins.clickhouse.columns import (
 from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
-from plugins.option_decoding import find_nearest_name
-from plugins.option_kinds import LOGIN
-from plugins.snapshots import hash_columns, require_planned_columns
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.options.decoding import find_nearest_name
+from plugins.options.kinds import LOGIN
+from plugins.reading.snapshots import hash_columns, require_planned_columns
+from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -39,7 +39,7 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.sites import name_sites_owner
 
 

@@ -7,5 +7,5 @@
     spill        holds the rows that have found no equal yet, on disk if they are many
     repair       compares some keys again, and rewrites the rows that still differ
 
-May import the modules directly below `plugins`.
+May import the shared folders of `plugins`.
 """

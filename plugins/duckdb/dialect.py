@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent, types
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import build_converter, has_python_form
-from plugins.definitions import Definitions
 from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.definitions import read_definitions
 from plugins.duckdb.file import quote_text
@@ -48,7 +47,8 @@ from plugins.sql.database import (
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import describe_decimal
-from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

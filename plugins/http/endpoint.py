@@ -20,7 +20,7 @@ from plugins.http.records import extract_items, split_items
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_template, render_url
-from plugins.option_decoding import MASK
+from plugins.options.decoding import MASK
 
 PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""

@@ -18,7 +18,6 @@ from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
-from plugins.credential_names import Certainty, rate_credential
 from plugins.http.body import (
     BodyFormat,
     UnreadableBody,
@@ -28,8 +27,9 @@ from plugins.http.body import (
     parse_body,
 )
 from plugins.http.session import MAX_REDIRECTS
-from plugins.masking import MIN_LENGTH_IN_DATA, mask_text
-from plugins.net import explain_connection_error
+from plugins.network.net import explain_connection_error
+from plugins.options.credential_names import Certainty, rate_credential
+from plugins.options.masking import MIN_LENGTH_IN_DATA, mask_text
 
 if TYPE_CHECKING:
     import aiohttp

@@ -20,7 +20,6 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from plugins.formats import check_layouts
 from plugins.http.answer import ResponseRule, check_selector
 from plugins.http.body import BodyFormat
 from plugins.http.sign_in import Auth
@@ -31,6 +30,7 @@ from plugins.http.template import (
     find_unknown_formats,
     find_unknown_placeholder,
 )
+from plugins.records.formats import check_layouts
 
 MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""

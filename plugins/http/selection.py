@@ -15,7 +15,7 @@ from typing import Any
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.ordering import get_column
-from plugins import selection
+from plugins.reading import selection
 
 _ABSOLUTE_TIME = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
 """A time with a zone, or a count since 1970."""

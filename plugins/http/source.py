@@ -42,7 +42,7 @@ from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter
 from plugins.http.template import TemplateValues, find_placeholders, render_template
-from plugins.selection import slice_range
+from plugins.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
 

@@ -17,8 +17,8 @@ from urllib.parse import quote
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
-from plugins.formats import EPOCHS, compile_layout
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
+from plugins.records.formats import EPOCHS, compile_layout
 
 PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
 PAGING_PLACEHOLDERS = ("page", "offset", "cursor")

@@ -13,8 +13,8 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.kafka.options import KafkaOptions, build_client_config
 from plugins.kafka.resolver import attach_brokers
-from plugins.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
-from plugins.option_decoding import find_nearest_name
+from plugins.network.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
+from plugins.options.decoding import find_nearest_name
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Producer

@@ -10,7 +10,7 @@ from collect_node.plugin.options import InvalidOption, Secret, about, check_driv
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.system import SYSTEM
-from plugins.tls import build_plain_scheme_error, create_client_context
+from plugins.network.tls import build_plain_scheme_error, create_client_context
 
 TOPIC_NAME = re.compile(r"(?!\.\.?$)[A-Za-z0-9._-]{1,249}")
 """The names that Kafka allows."""

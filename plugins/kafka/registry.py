@@ -9,12 +9,12 @@ from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Record, Schema
 from collect_node.plugin.options import InvalidOption, about, check_url, require_package
-from plugins.avro import AvroSchema
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest
 from plugins.http.sign_in import Auth, Credentials
 from plugins.kafka.options import KafkaOptions
+from plugins.records.avro import AvroSchema
 
 MAGIC = b"\0"
 HEADER_BYTES = 5

@@ -37,7 +37,6 @@ from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.runs import build_superseded_error
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from plugins.json_batches import to_json_batch
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_encoder import TRUNCATION_KEY, DebeziumEncoder
 from plugins.kafka.messages import Messages, encode_plain_messages
@@ -45,7 +44,8 @@ from plugins.kafka.options import TOPIC_NAME, KafkaOptions
 from plugins.kafka.state import Key, StateTopic, StoredPosition
 from plugins.kafka.topics import BROKER_DEFAULT, TopicRules, count_partitions, create_topic, read_topic_rules
 from plugins.kafka.transactions import MessagesRefused, TransactionalWriter
-from plugins.option_kinds import LOGIN
+from plugins.options.kinds import LOGIN
+from plugins.records.json_batches import to_json_batch
 
 MAX_TRANSACTION_BYTES = 16 << 20
 """A commit is due when its messages have this size."""

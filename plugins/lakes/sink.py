@@ -62,7 +62,7 @@ from plugins.lakes.state import (
     name_writer,
 )
 from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
-from plugins.option_kinds import STORE_ACCESS
+from plugins.options.kinds import STORE_ACCESS
 from plugins.tables.sites import name_sites_owner
 
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import LakeSourceOptions, LakeTable, Snapshot
-from plugins.option_kinds import STORE_ACCESS
-from plugins.table_names import decode_folder_name
+from plugins.options.kinds import STORE_ACCESS
+from plugins.tables.names import decode_folder_name
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -10,7 +10,7 @@ from plugins.migration.record import RECORD_TABLE, MigrationRecord, RecordTable,
 from plugins.postgresql.slot import ReplicationSlot
 from plugins.sql.database import STATE_SCHEMA, Database
 from plugins.structure.building import get_sqlstate
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 _POSTGRESQL_OBJECTS = """
 SELECT format('DROP %s IF EXISTS %s', CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)

@@ -9,7 +9,7 @@ from plugins.migration.record import is_postgresql
 from plugins.sql.database import Database
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import choose_schema, is_own_table
-from plugins.table_names import matches_name
+from plugins.tables.names import matches_name
 
 _POSTGRESQL = """
 SELECT nspname::text, relation::text, kind, name::text, md5(coalesce(definition, '')) FROM (

@@ -16,7 +16,7 @@ from plugins.migration.record import MigrationRecord, RecordTable, SuspendedRule
 from plugins.mysql.dialect import Mysql
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.plan import Finding, StructurePlan, TablePair
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.names import ALL_SCHEMAS
 
 _POSTGRESQL_RULES = f"""
 WITH named AS (SELECT to_regclass(name) AS root FROM unnest({PLACEHOLDER}::text[]) AS name),

@@ -21,6 +21,6 @@
     copies       reads a collection back, and repairs some of its documents
     verify       reports which runs and records the database still has
 
-May import the modules directly below `plugins`, and `plugins.changes`. The driver is imported when a plugin connects,
+May import the shared folders of `plugins`, and `plugins.changes`. The driver is imported when a plugin connects,
 because it takes 150 ms and 6 MB.
 """

@@ -13,7 +13,7 @@ from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryabl
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from plugins.mongodb.system import SYSTEM
-from plugins.net import (
+from plugins.network.net import (
     Route,
     SocketOpener,
     describe_os_error,
@@ -22,9 +22,9 @@ from plugins.net import (
     is_command,
     resolve_host,
 )
-from plugins.option_decoding import find_nearest_name
-from plugins.table_names import INTERNAL_PREFIX
-from plugins.tls import create_client_context, join_client_files
+from plugins.network.tls import create_client_context, join_client_files
+from plugins.options.decoding import find_nearest_name
+from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

@@ -22,7 +22,7 @@ from plugins.mongodb.staging import POSITIONS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import read_history, record_deletions
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
 

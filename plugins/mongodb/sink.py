@@ -77,7 +77,7 @@ from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, m
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
-from plugins.option_kinds import LOGIN
+from plugins.options.kinds import LOGIN
 from plugins.tables.buffer import BufferedBatch, WriteBuffer
 
 if TYPE_CHECKING:

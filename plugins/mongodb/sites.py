@@ -14,7 +14,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import SITE
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.sites import name_main_task, name_sites_owner
 
 TASKS = f"{INTERNAL_PREFIX}tasks"

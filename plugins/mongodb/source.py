@@ -35,7 +35,6 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from plugins.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
@@ -50,9 +49,10 @@ from plugins.mongodb.values import (
     read_document_size,
     to_position,
 )
-from plugins.option_kinds import LOGIN
-from plugins.selection import build_record_filter, check_field_exists, slice_range
-from plugins.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
+from plugins.options.kinds import LOGIN
+from plugins.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
+from plugins.reading.selection import build_record_filter, check_field_exists, slice_range
+from plugins.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20

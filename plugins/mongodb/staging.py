@@ -34,7 +34,7 @@ from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_va
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.sites import TASKS, find_replaced, match_site
 from plugins.mongodb.upserts import FIELDS, UpsertTarget, select_fields
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"

@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from plugins.definitions import Definitions
 from plugins.mysql import types
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database, Row
+from plugins.tables.definitions import Definitions
 
 
 async def read_definitions(db: Database, schema: str | None, table: str | None, *, is_mariadb: bool) -> Definitions:

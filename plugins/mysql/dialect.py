@@ -22,12 +22,12 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
-from plugins.definitions import Definitions
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
 from plugins.mysql.types import MAX_SCALE
-from plugins.mysql_json import respell_numbers
-from plugins.snapshots import SnapshotLost
+from plugins.network.tunnel import TunnelLoop
+from plugins.reading.snapshots import SnapshotLost
+from plugins.records.mysql_json import respell_numbers
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -67,7 +67,7 @@ from plugins.sql.values import (
     to_base64,
     trim_fraction,
 )
-from plugins.tunnel import TunnelLoop
+from plugins.tables.definitions import Definitions
 
 BINARY_CHARSET = 63
 """The character set of columns that hold bytes."""

@@ -18,5 +18,5 @@
     visibility   tells which of its transactions a query sees
     standby      follows it through failovers, and on standbys
 
-May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the modules directly below `plugins`.
+May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the shared folders of `plugins`.
 """

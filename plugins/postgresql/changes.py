@@ -55,7 +55,6 @@ from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, Reload, TableInfo, Truncate
 from plugins.changes.packing import pack_definition, unpack_definition
-from plugins.definitions import describe_omitted_tables
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
@@ -79,13 +78,14 @@ from plugins.postgresql.visibility import (
     wait_for_primary,
     wait_for_writers,
 )
-from plugins.row_security import HIDDEN_ROWS
+from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Column, Database
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
-from plugins.table_names import ALL_SCHEMAS, qualify_name, split_name
+from plugins.tables.definitions import describe_omitted_tables
+from plugins.tables.names import ALL_SCHEMAS, qualify_name, split_name
 
 EVENTS_PER_READ = 1000
 BYTES_PER_READ = 1 << 20

@@ -21,8 +21,7 @@ from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
-from plugins import row_security
-from plugins.definitions import Definitions
+from plugins.network.tunnel import TunnelLoop
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import types as postgresql_types
 from plugins.postgresql import values as postgresql_values
@@ -32,6 +31,7 @@ from plugins.postgresql.pages import copy_page
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
+from plugins.reading import row_security
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
@@ -79,8 +79,8 @@ from plugins.sql.values import (
     shorten_float32,
     to_base64,
 )
-from plugins.table_names import ALL_SCHEMAS
-from plugins.tunnel import TunnelLoop
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -10,9 +10,9 @@ from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
-from plugins.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.network.tls import build_plain_scheme_error, create_client_context
 from plugins.rabbitmq.system import SYSTEM
-from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection

@@ -14,10 +14,10 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.errors import READ_ONLY
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
-from plugins.net import Route, explain_certificate_error, get_route, resolve_host
-from plugins.option_kinds import LOGIN
+from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.network.tls import build_plain_scheme_error, create_client_context
+from plugins.options.kinds import LOGIN
 from plugins.redis.system import SYSTEM
-from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

@@ -11,7 +11,7 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Schema, Stream
 from collect_node.plugin.options import about
-from plugins.messages import decode_message
+from plugins.records.messages import decode_message
 from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, build_decoder, decode_fields
 
 END_POSITION = "end"

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
+from plugins.records.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
 from plugins.redis.connection import CancellationWatch, Client, RedisBaseSource, RedisOptions, decode_value
 
 MOVE_BATCH_SIZE = 1000

@@ -13,7 +13,7 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.messages import to_idle_seconds
+from plugins.records.messages import to_idle_seconds
 from plugins.redis.connection import (
     CancellationWatch,
     Client,

@@ -21,6 +21,6 @@
 Each dialect has its own folder and an entry point: `plugins.postgresql`, `plugins.mysql`, `plugins.sqlite` and
 `plugins.duckdb`. They import this folder, and nothing here imports them.
 
-May import the modules directly below `plugins`, `plugins.tables`, `plugins.changes`, and
+May import the shared folders of `plugins`, `plugins.changes`, and
 `plugins.files.reading.source` for ranges.
 """

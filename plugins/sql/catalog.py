@@ -4,9 +4,9 @@ import functools
 from collections.abc import Callable, Iterable
 
 from collect_node.plugin import Field, Type
-from plugins.definitions import STANDALONE_KINDS, DatabaseObject, Definitions
 from plugins.sql.database import Database, Row
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.definitions import STANDALONE_KINDS, DatabaseObject, Definitions
+from plugins.tables.names import ALL_SCHEMAS
 
 
 def build_definitions(rows: Iterable[Row], system: str, parse_type: Callable[[str], Type]) -> Definitions:

@@ -18,9 +18,9 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
-from plugins.net import get_route, is_command, resolve_host
-from plugins.option_kinds import LOGIN
-from plugins.row_security import AllowHiddenRows
+from plugins.network.net import get_route, is_command, resolve_host
+from plugins.options.kinds import LOGIN
+from plugins.reading.row_security import AllowHiddenRows
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool
 from plugins.sql.server import ServerDatabase
@@ -35,7 +35,7 @@ from plugins.sql.url import (
     load_dialects,
     parse_database_url,
 )
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.names import ALL_SCHEMAS
 
 COMMAND_CONNECT_TIMEOUT = 10
 """Seconds to connect while a user waits. A server of another kind may never answer."""

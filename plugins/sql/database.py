@@ -24,9 +24,9 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
-from plugins.definitions import Definitions
 from plugins.sql.coercion import ValueCheck, build_fraction_check
-from plugins.table_names import ALL_SCHEMAS, qualify_name, split_name
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS, qualify_name, split_name
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -192,7 +192,7 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TableSurvey(msgspec.Struct, kw_only=True):
-    """The tables of all schemas. Their names are qualified; see `plugins.table_names`.
+    """The tables of all schemas. Their names are qualified; see `plugins.tables.names`.
 
     `tables`: those to copy, with their estimated row counts. `extension_tables`: for each extension, its tables. They
     are left out, unless `user_rows` has a subquery that selects the rows which the user has added.

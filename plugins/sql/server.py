@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.errors import READ_ONLY
-from plugins.net import explain_certificate_error
+from plugins.network.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings

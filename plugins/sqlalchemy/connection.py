@@ -15,9 +15,9 @@ from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
-from plugins import row_security
-from plugins.credential_names import is_credential
-from plugins.net import get_route, is_command
+from plugins.network.net import get_route, is_command
+from plugins.options.credential_names import is_credential
+from plugins.reading import row_security
 from plugins.sqlalchemy.system import SYSTEM
 
 if TYPE_CHECKING:

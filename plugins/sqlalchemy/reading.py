@@ -17,7 +17,7 @@ from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext,
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 from plugins.sqlalchemy.columns import (
     adjust_column,
     build_loader,
@@ -28,7 +28,7 @@ from plugins.sqlalchemy.columns import (
     select_records,
 )
 from plugins.sqlalchemy.cursors import TableCursor
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 
 def list_tables(db: sa.Connection, schema: str | None) -> list[str]:

@@ -34,8 +34,8 @@ from collect_node.plugin.tables import (
 )
 from plugins.capabilities import ListsCopies
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
-from plugins.table_names import INTERNAL_PREFIX
 from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
+from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import sqlalchemy as sa

@@ -17,9 +17,9 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.capabilities import ListsColumns
-from plugins.snapshots import hash_columns, require_planned_columns
+from plugins.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.reading.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:

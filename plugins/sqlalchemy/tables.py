@@ -30,7 +30,7 @@ from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value,
 from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.sites import build_collation_error, build_missing_column_error, name_main_task, name_sites_owner
 
 _MAX_PARAMETERS = 200

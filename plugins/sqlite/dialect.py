@@ -28,7 +28,6 @@ from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
-from plugins.definitions import Definitions
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -57,7 +56,8 @@ from plugins.sql.values import serialize_values, to_base64
 from plugins.sqlite import types as sqlite_types
 from plugins.sqlite.definitions import read_definitions
 from plugins.sqlite.virtual_tables import VirtualTable, is_prepared_by_module, parse_virtual_table
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import INTERNAL_PREFIX
 
 T = TypeVar("T")
 

@@ -28,5 +28,5 @@
     programs         reads their views, triggers, routines and events
     quoting          writes names and texts for PostgreSQL
 
-May import `plugins.sql`, `plugins.sql.reading`, the dialects, and the modules directly below `plugins`.
+May import `plugins.sql`, `plugins.sql.reading`, the dialects, and the shared folders of `plugins`.
 """

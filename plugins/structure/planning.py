@@ -12,7 +12,7 @@ from plugins.structure.prepared import match_names, plan_prepared
 from plugins.structure.same_mysql import plan_same_mysql
 from plugins.structure.same_postgresql import plan_same_postgresql
 from plugins.structure.translation import plan_translation
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.names import ALL_SCHEMAS
 
 _ORDER = ("obstacle", "loss", "note")
 _PAIRS = {("postgresql", "postgresql"), ("mysql", "postgresql"), ("sqlite", "postgresql"), ("mysql", "mysql")}

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.credential_names import Certainty, rate_credential
+from plugins.options.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.structure.catalog import read_catalog

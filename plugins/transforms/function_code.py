@@ -22,7 +22,7 @@ from typing import Any
 from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 
 CALLER = "<caller>"
 """Stands for the module of a function that runs in the process which has called `collect_node.copy`. Its name is that

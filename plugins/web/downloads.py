@@ -25,7 +25,7 @@ from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
 from plugins.http.cached import build_conditional_headers
 from plugins.http.fetch import HttpRequest
-from plugins.masking import mask_text, may_contain_secret
+from plugins.options.masking import mask_text, may_contain_secret
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.login import LoginSession
 from plugins.web.options import Download

@@ -24,8 +24,8 @@ from node.spec.check import SpecChecker
 from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.option_decoding import OptionErrors, build_schema, decode_options
-from plugins.reference import describe_tables
+from plugins.options.decoding import OptionErrors, build_schema, decode_options
+from plugins.options.reference import describe_tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
 from tests.reference import PAGES, ROOT, load_project_plugins, regenerate_page

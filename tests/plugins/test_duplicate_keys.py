@@ -22,12 +22,12 @@ from plugins.bridges.lines import ExecSource
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.http.source import HttpSource
-from plugins.json_batches import to_json_batch
 from plugins.kafka.debezium_decoder import DebeziumDecoder
 from plugins.kafka.debezium_encoder import DebeziumEncoder
 from plugins.kafka.registry import SchemaRegistry, UnreadableMessage
 from plugins.kafka.source import KafkaSource
-from plugins.option_decoding import decode_options
+from plugins.options.decoding import decode_options
+from plugins.records.json_batches import to_json_batch
 from plugins.sql.reading.source import SqlSource
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.transforms.fields import FieldsTransform

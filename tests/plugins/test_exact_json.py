@@ -12,9 +12,9 @@ from redis import Redis
 
 from collect_node.plugin import Batch, Checkpoint, Record, RecordsRefused, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.messages import decode_message
 from plugins.mongodb.sink import MongoSink
 from plugins.rabbitmq.sink import RabbitSink
+from plugins.records.messages import decode_message
 from plugins.redis.sink import RedisSink
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base

@@ -20,7 +20,7 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpSource
 from plugins.mongodb.connection import MongoOptions
-from plugins.option_decoding import OptionErrors, check_recipients, decode_options, list_recipients
+from plugins.options.decoding import OptionErrors, check_recipients, decode_options, list_recipients
 from plugins.rabbitmq.connection import RabbitOptions
 from plugins.redis.connection import RedisOptions
 

@@ -12,8 +12,8 @@ from bson import Decimal128
 from pymongo import MongoClient
 
 from collect_node.plugin import Permanent
-from plugins import boundary
 from plugins.mongodb.source import MongoSource
+from plugins.reading import boundary
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.copies import CopyRunner

@@ -143,7 +143,7 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
 
 def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
     from node.cli.ssh import build_ssh_tunnel
-    from plugins.tls import create_client_context
+    from plugins.network.tls import create_client_context
 
     password = sys.stdin.read().rstrip("\r\n") if settings.password_stdin else None
     if password == "":

@@ -15,7 +15,7 @@ from node.cli.output import format_pairs, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 if TYPE_CHECKING:
-    from plugins.reference import OptionDoc
+    from plugins.options.reference import OptionDoc
     from plugins.registry import PluginInfo
 
 SHARED_FILES = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
@@ -69,7 +69,7 @@ def show_plugin(
 
 
 def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
-    from plugins.reference import describe_tables
+    from plugins.options.reference import describe_tables
 
     role = info.kind
     head = {"modes": ", ".join(info.modes) or None, "stores records": info.effect, "version": info.version}
@@ -93,7 +93,7 @@ def _wrap_text(text: str) -> str:
 
 
 def _build_option_rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
-    from plugins.reference import describe_tables
+    from plugins.options.reference import describe_tables
 
     for path, _, options in describe_tables(info.options, info.kind):
         for option in options:

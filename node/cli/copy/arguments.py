@@ -34,11 +34,11 @@ from node.spec.streams import is_stream_pattern, matches_stream, name_stream_fol
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
-from plugins.credential_names import Certainty, is_credential, rate_credential
 from plugins.files.outputs import MANIFEST_FILE
-from plugins.option_decoding import list_secrets
+from plugins.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.options.decoding import list_secrets
 from plugins.registry import Registry
-from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, qualify_name
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, qualify_name
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")

@@ -11,7 +11,7 @@ from node.cli.failures import UsageError
 from node.spec import addresses
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.table_names import decode_folder_name
+from plugins.tables.names import decode_folder_name
 
 PART_FORMATS = ("parquet", "csv", "jsonl")
 

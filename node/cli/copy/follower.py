@@ -27,7 +27,7 @@ from node.execution.host.change_rules import publishes_changes
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""

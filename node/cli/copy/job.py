@@ -48,7 +48,7 @@ from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.names import ALL_SCHEMAS
 
 OPERATIONAL_KEYS = ("steps", "limits", "retry")
 """The keys of a task that a later call may change without becoming another copy."""

@@ -43,7 +43,7 @@ from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from state.commands import Command
 from state.ledger import Ledger

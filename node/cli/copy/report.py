@@ -16,8 +16,8 @@ from node.cli.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from node.systems import find_table_option
 from plugins.caller import CALLER
-from plugins.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
+from plugins.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
     from rich.progress import Progress

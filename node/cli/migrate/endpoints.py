@@ -25,7 +25,7 @@ from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema
 from plugins.structure.planning import explain_unsupported_pair
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 STATEMENT_SECONDS = 86_400
 """The longest timeout that a connection can have. Building one index of a large table may take hours."""

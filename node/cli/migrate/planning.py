@@ -23,7 +23,7 @@ from plugins.sql.writing.writer import is_column_name
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
 from plugins.structure.planning import plan_structure
-from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MIN_UPSERTED_ROWS = 20_000
 """A smaller table is loaded faster together with others, although its rows are then written twice."""

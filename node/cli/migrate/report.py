@@ -14,9 +14,9 @@ from collect_node.plurals import format_count
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status
-from plugins.definitions import abbreviate_names
 from plugins.migration.record import MigrationRecord, MigrationReport
 from plugins.structure.plan import LEAVE_OUT, Finding
+from plugins.tables.definitions import abbreviate_names
 
 _ROUTES = {
     "prepared": "The sink has the application's tables. They stay as they are, and only get the rows.",

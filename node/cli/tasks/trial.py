@@ -83,7 +83,7 @@ def try_task(
 def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
     from node.cli.hosts import find_host, list_private_addresses
-    from plugins.net import NetworkRules
+    from plugins.network.net import NetworkRules
 
     rules = NetworkRules(config.network.allow)
     host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
@@ -157,7 +157,7 @@ async def open_job(
     from node.execution.jobs.job import classify_error, locate_error
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
-    from plugins.net import NetworkRules
+    from plugins.network.net import NetworkRules
     from plugins.registry import Registry
 
     rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)

@@ -17,7 +17,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import PluginRegistry
 
 

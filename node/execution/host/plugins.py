@@ -53,8 +53,8 @@ from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes,
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
-from plugins.option_decoding import decode_options
-from plugins.table_names import ALL_SCHEMAS
+from plugins.options.decoding import decode_options
+from plugins.tables.names import ALL_SCHEMAS
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""

@@ -14,7 +14,7 @@ from node.spec.connections import Connection, list_endpoints, list_servers, list
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
 from plugins.http.fetch import is_same_origin
 from plugins.http.session import SessionPool
-from plugins.net import METADATA_ADDRESS, NetworkRules, Route, is_metadata_address, require_valid_host
+from plugins.network.net import METADATA_ADDRESS, NetworkRules, Route, is_metadata_address, require_valid_host
 
 
 class TenantRules(NetworkRules):
@@ -92,7 +92,7 @@ class ConnectionRules(NetworkRules):
         granted = connection.info.granted and node.arguments["connection_grants"]
         self._own = GrantedRules(**node.arguments) if granted else usual
         if spec.ssh or spec.tls:
-            from plugins.tunnel import Tunnel
+            from plugins.network.tunnel import Tunnel
 
             self.route = Route(*list_servers(spec)[0], Tunnel(spec.ssh, self) if spec.ssh else None, spec.tls)
 

@@ -35,7 +35,7 @@ from node.execution.pipeline.empty_input import replaces_rows
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability
-from plugins.json_batches import to_json_batch
+from plugins.records.json_batches import to_json_batch
 
 _EMPTY_BATCH = Batch("", [], None, None)
 

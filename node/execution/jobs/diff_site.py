@@ -23,8 +23,8 @@ from node.remote.deliveries import MAX_FRAME_BYTES
 from node.remote.session_calls import AwaitSite, CloseSession
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key, select_site_rows
 from node.remote.streams import FrameReader, SessionEnd
-from plugins.definitions import may_be_composite
 from plugins.encoding.batches import decode_site_batch, encode_builtins
+from plugins.tables.definitions import may_be_composite
 from state.facts import StreamPlan
 
 JOIN_SECONDS = 90.0

@@ -65,7 +65,7 @@ from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.capabilities import HasReferences, require_capability
-from plugins.endpoint_errors import EndpointUnavailable
+from plugins.network.endpoint_errors import EndpointUnavailable
 from plugins.registry import format_plugin_error
 from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_schema_changes

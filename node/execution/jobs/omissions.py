@@ -19,7 +19,7 @@ from node.execution.jobs.stale_copies import find_stale_copies
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
 from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
-from plugins.definitions import (
+from plugins.tables.definitions import (
     STANDALONE_KINDS,
     CopiedPlace,
     Definitions,

@@ -48,7 +48,7 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from plugins.capabilities import HasReferences, ListsColumns, ReadsOffsets, ReadsSmallStreams, References
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
 MAX_SHARDS = 120_000

@@ -45,8 +45,8 @@ from node.remote.stopped_tables import TableGate
 from node.remote.streams import FrameReader, SessionEnd
 from node.spec.effective import decode_spec, deletes_rows
 from plugins.encoding.batches import decode_site_batch
-from plugins.json_batches import to_json_batch
-from plugins.masking import mask_text
+from plugins.options.masking import mask_text
+from plugins.records.json_batches import to_json_batch
 from plugins.registry import format_plugin_error
 from state.facts import StreamPlan
 

@@ -34,7 +34,7 @@ from plugins.capabilities import (
     SmallStream,
     require_capability,
 )
-from plugins.snapshots import explain_other_snapshot
+from plugins.reading.snapshots import explain_other_snapshot
 from state.facts import BoundNames, StreamProfile, Totals
 
 MIN_STREAMS = 5

@@ -12,7 +12,7 @@ from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
 from node.systems import load_systems
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 _NARROWING_OPTIONS = frozenset({"exclude", "key", "query", "stream"})
 

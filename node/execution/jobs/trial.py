@@ -47,7 +47,7 @@ from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import require_capability
-from plugins.json_batches import to_json_batch
+from plugins.records.json_batches import to_json_batch
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""

@@ -27,7 +27,7 @@ from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import build_identity, encode_identity
 from node.execution.pipeline.sinks import ShardSinks
 from plugins.capabilities import CommitsFirstRun, require_capability
-from plugins.json_batches import to_json_batch
+from plugins.records.json_batches import to_json_batch
 
 MAX_RECORDS = 1000
 MAX_BYTES = 1 << 20

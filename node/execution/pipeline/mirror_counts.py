@@ -28,7 +28,7 @@ from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import open_copy
 from node.spec import streams
-from plugins.endpoint_errors import blame_endpoint
+from plugins.network.endpoint_errors import blame_endpoint
 
 RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""

@@ -39,7 +39,7 @@ from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
 from node.remote.buffer_sink import BufferSink
 from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, CommitsAndPublishes, require_capability
-from plugins.json_batches import to_json_batch
+from plugins.records.json_batches import to_json_batch
 
 
 class _RefusedRemovals(DeadLetters):

@@ -39,7 +39,7 @@ from node.execution.workers.worker_process import Worker, WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
 from node.spec.companions import is_companion
 from plugins.http.session import SessionPool
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import PluginRegistry
 
 INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"

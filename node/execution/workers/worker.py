@@ -53,7 +53,7 @@ from node.execution.workers.worker_protocol import (
 from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.transforms.function_threads import running_calls
 from state.storage.cipher import Cipher
 

@@ -20,9 +20,9 @@ from collect_node.plugin import CollectError
 from node.execution.host.secrets import Secrets, mask_secrets
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
-from plugins import option_decoding
 from plugins.http.connector import open_session
-from plugins.net import NetworkRules, explain_connection_error
+from plugins.network.net import NetworkRules, explain_connection_error
+from plugins.options import decoding as option_decoding
 
 TIMEOUT = 15.0
 """Seconds. `collect alert test` must have its answer before the client gives up."""
@@ -147,7 +147,7 @@ async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRule
     pipe = asyncio.subprocess.PIPE
     devnull = asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
-    command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.apprise_process")
+    command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.network.apprise_process")
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=devnull, env=environment)
     try:
         refusal, _ = await process.communicate(payload)

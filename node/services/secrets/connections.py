@@ -45,7 +45,7 @@ from node.spec.connections import (
 )
 from node.spec.problems import MASK, find_closest_word
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
-from plugins.masking import MIN_LENGTH_IN_DATA
+from plugins.options.masking import MIN_LENGTH_IN_DATA
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""

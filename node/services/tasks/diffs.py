@@ -44,7 +44,7 @@ from node.spec.companions import (
 from node.spec.model import RequestBody
 from node.spec.streams import matches_stream
 from plugins.registry import Registry
-from plugins.table_names import check_patterns
+from plugins.tables.names import check_patterns
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES, StartRun

@@ -47,7 +47,7 @@ from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.own_tables import fills_from_other_source
 from plugins.registry import Registry
-from plugins.table_names import list_matching_patterns
+from plugins.tables.names import list_matching_patterns
 from state import merge
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
 from state.facts import StreamPlan, split_shard_key

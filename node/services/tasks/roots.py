@@ -16,7 +16,7 @@ from node.spec.effective import has_placed_sides
 from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from plugins.capabilities import RunsSql
-from plugins.option_decoding import decode_options
+from plugins.options.decoding import decode_options
 from plugins.registry import Registry
 
 _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')

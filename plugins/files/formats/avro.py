@@ -19,7 +19,6 @@ from typing import IO, Any
 
 from collect_node.plugin import CollectContext, CollectError, Permanent, Schema
 from collect_node.plugin.options import require_package
-from plugins.avro import AvroSchema
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
 from plugins.files.reading.lines import build_boundaries, split_evenly
@@ -27,6 +26,7 @@ from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource, FilterFactory
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.zstd import open_zstd_reader
+from plugins.records.avro import AvroSchema
 
 MAGIC = b"Obj\x01"
 SYNC_BYTES = 16

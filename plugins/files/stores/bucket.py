@@ -17,7 +17,7 @@ from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_patte
 from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
 from plugins.files.stores.ranged import open_range_reader
-from plugins.net import NetworkRules, explain_certificate_error, resolve_host
+from plugins.network.net import NetworkRules, explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta

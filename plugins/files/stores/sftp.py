@@ -26,8 +26,8 @@ from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_patte
 from collect_node.schema.connections import SshTunnel
 from plugins.files.stores.inputs import FileLocation, StoredFile, suggest_similar_name, translate_read_errors
 from plugins.files.stores.ranged import open_range_reader
-from plugins.net import resolve_host
-from plugins.tunnel import SshSession
+from plugins.network.net import resolve_host
+from plugins.network.tunnel import SshSession
 
 if TYPE_CHECKING:
     from asyncssh import SFTPAttrs, SFTPClient, SSHClientConnection

@@ -26,8 +26,8 @@ from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
 from plugins.http.session import MAX_REDIRECTS
-from plugins.masking import mask_text, may_contain_secret
-from plugins.net import explain_connection_error
+from plugins.network.net import explain_connection_error
+from plugins.options.masking import mask_text, may_contain_secret
 
 Result = TypeVar("Result")
 

@@ -92,7 +92,7 @@ from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
-from plugins.option_kinds import STORE_ACCESS
+from plugins.options.kinds import STORE_ACCESS
 from plugins.tables.sites import name_sites_owner
 
 SUFFIXES = {

@@ -25,7 +25,6 @@ from plugins.capabilities import OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource
-from plugins.definitions import Definitions
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey, match_keys
@@ -38,7 +37,8 @@ from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import has_irregular_key, plan_shards
 from plugins.sql.state_place import locate_state
-from plugins.table_names import ALL_SCHEMAS
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS
 
 KEYS_PER_STATEMENT = 200
 """Rows that `fetch_rows` reads at once."""

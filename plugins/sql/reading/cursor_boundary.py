@@ -1,4 +1,4 @@
-"""Finds the upper bound of an incremental run, and the rows at its boundary. `plugins.boundary` explains their use.
+"""Finds the upper bound of an incremental run, and the rows at its boundary; see `plugins.reading.boundary`.
 
 The bound is the highest cursor value that the plan has seen. A row with a higher value was written after that, and
 belongs to the next run. If this run took it, the cursor would pass rows that were written earlier into a part of the
@@ -11,8 +11,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan, Since, ordering
-from plugins import boundary
-from plugins.boundary import BoundaryRows, KeyGroup, KeyList
+from plugins.reading import boundary
+from plugins.reading.boundary import BoundaryRows, KeyGroup, KeyList
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent, PluginContext, Retryable, Schema, ShardPlan
 from plugins.capabilities import SmallStream
-from plugins.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot
+from plugins.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.database import MAX_GROUP_TABLES, Database, TableSchema
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.probing import probe_fields

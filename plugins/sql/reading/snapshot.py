@@ -1,4 +1,4 @@
-"""Takes and holds the snapshot of a full run. `plugins.snapshots` decides what happens without it.
+"""Takes and holds the snapshot of a full run. `plugins.reading.snapshots` decides what happens without it.
 
 A snapshot is an open transaction on a connection of its own, the holder. Table locks are taken for each page only, so a
 snapshot never makes an ALTER TABLE of the application wait for longer than a page. MariaDB cannot release them, so its
@@ -24,7 +24,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
-from plugins.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
+from plugins.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database, JoinedSnapshot, TableName
 from plugins.sql.reading.batches import BatchReader

@@ -38,11 +38,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.boundary import BoundaryState, find_future_limit
 from plugins.capabilities import ListsColumns, OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
-from plugins.definitions import Definitions
-from plugins.row_security import HIDDEN_ROWS
-from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
+from plugins.reading.boundary import BoundaryState, find_future_limit
+from plugins.reading.row_security import HIDDEN_ROWS
+from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
@@ -65,7 +64,8 @@ from plugins.sql.reading.shards import (
 )
 from plugins.sql.reading.side_effects import require_harmless_query
 from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
-from plugins.table_names import ALL_SCHEMAS, matches_name
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS, matches_name
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""

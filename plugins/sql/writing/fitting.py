@@ -38,7 +38,7 @@ from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.sites import SITE_TYPES
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from plugins.sql.database import (
     WriteRules,
 )
 from plugins.sql.writing.state import SHARD_COLUMN, StateTables
-from plugins.table_names import ALL_SCHEMAS, split_name
+from plugins.tables.names import ALL_SCHEMAS, split_name
 from plugins.tables.sites import build_missing_column_error
 
 ColumnValues = Mapping[str, Sequence[Any]]

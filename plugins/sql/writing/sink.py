@@ -72,7 +72,6 @@ from plugins.capabilities import (
     RunsSql,
     SmallRun,
 )
-from plugins.definitions import Definitions
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
     OPERATIONAL_OPTIONS,
@@ -112,7 +111,8 @@ from plugins.sql.writing.table_states import StoredTargets
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite
-from plugins.table_names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.tables.definitions import Definitions
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""

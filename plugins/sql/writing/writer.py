@@ -48,7 +48,7 @@ from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, Schem
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
 from plugins.sql.writing.swap import plan_swap
 from plugins.sql.writing.triggers import warn_of_assignments
-from plugins.table_names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

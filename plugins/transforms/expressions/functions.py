@@ -6,7 +6,7 @@ The rules read DuckDB's catalogue, so a function of a later version is refused u
 import functools
 from typing import NamedTuple
 
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
 from plugins.transforms.expressions.engine import open_cursor
 from plugins.transforms.expressions.trees import InvalidExpression, Node, iter_nodes, parse_own_tree
 

@@ -22,7 +22,7 @@ from node.execution.jobs.job import JobRun
 from plugins.bench import DiscardSink
 from plugins.files.reading.source import BATCH_RECORDS
 from plugins.http.session import SessionPool
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 
 

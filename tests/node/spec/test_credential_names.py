@@ -14,7 +14,7 @@ from node.services.page.service import FILES
 from node.spec.connections import build_connection, list_api_credentials
 from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
 from node.spec.problems import SpecProblems, redact_value
-from plugins import credential_names
+from plugins.options import credential_names
 from plugins.registry import Registry
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 

@@ -8,7 +8,7 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.option_decoding import decode_options
+from plugins.options.decoding import decode_options
 from plugins.registry import Registry
 
 REGISTRY = Registry.from_entry_points()

@@ -14,7 +14,7 @@ from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.shards import parse_segments
-from plugins.option_decoding import OptionErrors, decode_options
+from plugins.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import DATA, collect_run, make_request, needs_data, shared
 
 CELLS = st.text(alphabet='ab,;"\n\r é\u2028\x0b\x1c\x85', max_size=6)

@@ -9,7 +9,7 @@ import pytest
 
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, RecordError, ShardPlan, SinkContext
 from collect_node.plugin.testing import make_context
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
 from tests.plugins.queues import ScratchQueue

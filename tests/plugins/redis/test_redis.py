@@ -22,8 +22,8 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.testing import make_context
-from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, decode_options
+from plugins.network.net import NetworkRules
+from plugins.options.decoding import OptionErrors, decode_options
 from plugins.redis.connection import RedisBaseSource
 from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList

@@ -9,7 +9,7 @@ import duckdb
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plugins.table_names import DEFAULT_SCHEMAS, qualify_name, split_name
+from plugins.tables.names import DEFAULT_SCHEMAS, qualify_name, split_name
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
 

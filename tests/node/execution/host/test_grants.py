@@ -19,7 +19,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, build_connection_variable
 from node.spec.connections import Connection, build_connection
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 

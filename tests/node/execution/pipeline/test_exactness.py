@@ -30,7 +30,7 @@ from node.execution.workers.runner import Runner
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.waiting import HANG_TIMEOUT
 

@@ -19,7 +19,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers import worker_pool
 from node.execution.workers.runner import LARGE_BUNDLE, Runner
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink

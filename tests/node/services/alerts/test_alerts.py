@@ -25,7 +25,7 @@ from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from node.services.catalog import SERVICES
 from plugins.bench import BenchSource
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert

@@ -23,7 +23,7 @@ from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.connections import build_connection
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 
 REGISTRY = Registry.from_entry_points()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent, Since, ordering
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins import boundary
+from plugins.reading import boundary
 from plugins.sql.database import Database
 from plugins.sql.reading import horizon, scan, source
 from plugins.sql.reading.cursor_boundary import find_max_value

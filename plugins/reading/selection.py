@@ -1,7 +1,8 @@
 """Chooses the records of a range or after a cursor, and counts the others with their reason.
 
-The values of the field may be written in any layout that `plugins.formats` knows. The first values of a source decide
-which one; after that the layout is fixed. A value that cannot be compared is counted and shown, never compared as text.
+The values of the field may be written in any layout that `plugins.records.formats` knows. The first values of a source
+decide which one; after that the layout is fixed. A value that cannot be compared is counted and shown, never compared
+as text.
 """
 
 import collections
@@ -13,8 +14,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
-from plugins import formats
-from plugins.option_decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name
+from plugins.records import formats
 
 Sample = Callable[[str], Iterable[Any]]
 """Returns the first values of a field in the source."""

@@ -8,7 +8,7 @@ from functools import lru_cache
 from html.entities import codepoint2name
 from urllib.parse import quote, quote_plus
 
-from plugins.option_decoding import MASK
+from plugins.options.decoding import MASK
 
 MIN_LENGTH = 4
 """Shortest part of a secret that is masked, in characters. Shorter parts occur in any text."""

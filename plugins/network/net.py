@@ -94,7 +94,7 @@ _GLOBAL_V6 = ipaddress.IPv6Network("2000::/3")
 
 
 class SocketOpener(Protocol):
-    """A tunnel; see `plugins.tunnel`."""
+    """A tunnel; see `plugins.network.tunnel`."""
 
     async def open_socket(self, host: str, port: int) -> socket.socket:
         """Return a TCP socket that leads to this server. The caller closes it. Raises CollectError."""

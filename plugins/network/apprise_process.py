@@ -14,7 +14,7 @@ import zoneinfo
 from pathlib import Path
 from typing import Any
 
-from plugins.net import NetworkRules
+from plugins.network.net import NetworkRules
 
 LOCAL_SERVICES = frozenset({"blink1", "dbus", "glib", "gnome", "macosx", "syslog", "windows"})
 """The modules of Apprise that notify the host itself. Most do so in C libraries, which no audit hook sees."""

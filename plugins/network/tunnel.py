@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.schema.connections import SshTunnel
-from plugins.net import NetworkRules, SocketOpener, describe_os_error, resolve_host
+from plugins.network.net import NetworkRules, SocketOpener, describe_os_error, resolve_host
 
 if TYPE_CHECKING:
     from asyncssh import SSHClientConnection, SSHKey

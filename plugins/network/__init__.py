@@ -1,0 +1,10 @@
+"""How plugins reach other systems.
+
+    net              decides which network addresses plugins may connect to
+    tunnel           opens connections through an SSH server
+    tls              gives the TLS files of a connection to the drivers
+    endpoint_errors  says whether the source or the sink has failed
+    apprise_process  sends one alert with Apprise, in a process of its own
+
+May import only `collect_node`.
+"""

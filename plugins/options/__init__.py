@@ -1,0 +1,10 @@
+"""The options of any plugin, and the secrets in them.
+
+    decoding          decodes a plugin's options, reports all errors at once, and resolves secrets
+    kinds             the options whose change never makes a task start over
+    reference         describes options for `collect plugins show` and for the documentation
+    credential_names  decides which names of options, headers and settings hold a credential
+    masking           hides the values of secrets in text
+
+May import only `collect_node`.
+"""
