@@ -4,7 +4,7 @@ A job is one unit of a lease: plan a run, run one shard, or publish a finished r
 jobs this node runs. This folder carries them out and knows nothing of slots, leases or other nodes.
 
 Theory of operation. `Runner` runs a job on the event loop if all of its plugins allow that, otherwise in a
-worker process. `JobRun` carries out one job; for a shard it drives a `Pipeline`: source -> transforms ->
+worker process. `JobRun` carries out one job; for a shard it drives a `Pipeline`: source -> stages ->
 sinks -> commit. The sinks hold the true position of a shard (see `collect_node.plugin`). After a crash the next
 attempt asks the sinks for their positions and continues there. Reports only inform the core: exactly-once
 delivery never depends on them.
@@ -12,7 +12,9 @@ delivery never depends on them.
 Each folder imports only those above it:
 
     host/      what a plugin runs in: its context, its sandbox, secrets and dead letters
-    pipeline/  moves the rows of one shard: source -> transforms -> sinks -> commit
+    pipeline/  moves the rows of one shard: source -> stages -> sinks -> commit
+    checks/    the rules that are checked before a run and before its publication
+    stages/    the features of a pipeline, such as transforms and limits
     jobs/      the kinds of job: plan, run a shard, publish, preview, compare
     workers/   runs jobs on the event loop or in worker processes
 

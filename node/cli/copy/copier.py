@@ -62,10 +62,10 @@ from node.core.scheduling.retries import TEMPORARY_CODES, is_outage
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
+from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
-from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.pipeline.sink_check import hash_transforms
 from node.files import CannotStart
 from node.problems import Refused

@@ -31,14 +31,14 @@ from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget
 from collect_node.plugin.data import SinkContent
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
-from node.core.protocol.jobs import CONCURRENCY_HINT, DeadLetter, Job, JobKey
+from node.core.protocol.jobs import CONCURRENCY_HINT, Job, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.facts import JobFacts, read_job_facts
 from node.execution.host.notices import JobNotices
-from node.execution.host.plugin_calls import CheckRunReading, PluginSettings, StoreDeadLetters, TenantCache
+from node.execution.host.plugin_calls import CheckRunReading, PluginSettings, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
@@ -70,8 +70,6 @@ MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
 COLUMNAR_BATCH = (32_768, 4 << 20)
 """Records and bytes of a batch of columns. Smaller ones cost more for each row, larger ones only memory."""
-_LEDGER_TIMEOUT = 600.0
-"""Seconds for which a shard tries again if no replica stores its dead letters."""
 
 
 async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
@@ -308,22 +306,6 @@ class JobPlugins:
         """Change the rate limit of a running job. A job that started without a limit stays unlimited."""
         if isinstance(self.budget, RateLimiter):
             self.budget.set_rate(rate)
-
-    async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
-        """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
-        job = self.facts.job
-        ask = self._host.ask
-        if ask is None or job.letters:
-            return False
-        try:
-            await ask(StoreDeadLetters(job.key, job.token, job.sink_run, job.attempt, letters))
-        except UNENCODABLE as error:
-            raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
-        except Refused as refused:
-            if refused.problem.status == 501:  # the worker of a runner without a ledger
-                return False
-            raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_TIMEOUT, code="ledger") from None
-        return True
 
     def build_request(self) -> CollectRequest:
         job = self.facts.job

@@ -25,13 +25,13 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_fields
-from node.execution.pipeline.empty_input import replaces_rows
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability

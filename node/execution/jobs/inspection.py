@@ -17,7 +17,6 @@ from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.small_streams import MIN_STREAMS, find_group_sink
-from node.execution.pipeline.mirror_counts import count_grown_mirrors
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -25,6 +24,7 @@ from node.execution.pipeline.sink_check import (
     has_added_rows,
     is_copy_edited,
 )
+from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import require_capability
 from state.facts import StreamPlan

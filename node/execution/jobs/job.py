@@ -41,6 +41,7 @@ from node.core.protocol.jobs import (
     explain_unusable_run,
     hash_position,
 )
+from node.execution.checks.empty_input import refuse_empty_result
 from node.execution.host.binding import suggest_name
 from node.execution.host.checkpoints import UNENCRYPTED_WARNING
 from node.execution.host.facts import JobFacts
@@ -51,15 +52,15 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
+from node.execution.jobs.first_run import DeferredSinks, may_commit_first_run
 from node.execution.jobs.inspection import TaskInspector
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
-from node.execution.pipeline.empty_input import refuse_empty_result
-from node.execution.pipeline.first_run import DeferredSinks, may_commit_first_run
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
+from node.execution.stages.assembly import build_pipeline
 from node.remote.buffer_calls import ReportLogGap
 from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
@@ -333,7 +334,7 @@ class JobRun:
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
         sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
-        self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
+        self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
         try:
             await pipeline.run()
         except LogAhead:

@@ -33,17 +33,17 @@ from collect_node.plugin import (
 )
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
+from node.execution.checks.cursor_gaps import compare_columns
+from node.execution.checks.rewinds import check_gaps, check_rewind
+from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.first_run import is_small_first_run, publish_small_run
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
-from node.execution.pipeline.cursor_gaps import compare_columns
-from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
-from node.execution.pipeline.rewinds import check_gaps, check_rewind
-from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks

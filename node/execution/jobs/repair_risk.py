@@ -3,10 +3,10 @@
 from collect_node.plugin import Verifiable
 from collect_node.schema.diff import StreamDiff
 from collect_node.schema.losses import Loss
+from node.execution.checks.empty_input import trusts_empty_input
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugin_calls import ComparedTask
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.empty_input import trusts_empty_input
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,

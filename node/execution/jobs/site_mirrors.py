@@ -1,4 +1,4 @@
-"""Counts the rows that one site has in the mirrors of the main mesh; see `node.execution.pipeline.mirror_counts`.
+"""Counts the rows that one site has in the mirrors of the main mesh; see `node.execution.stages.mirror_counts`.
 
 A site cannot read the sink, so the receiver counts. The counts are part of the `Head`, which each commit stores.
 """
@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from collect_node.plugin import Batch, blame_table
 from collect_node.plugin.changes import TableState
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.mirror_counts import MirrorCounts
+from node.execution.stages.mirror_counts import MirrorCounts
 from node.remote.deliveries import Head
 from plugins.tables.sites import build_lost_rows_error
 
@@ -23,7 +23,7 @@ class SiteMirrors:
     def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int], selects: Callable[[str], bool]) -> None:
         self._plugins = plugins
         self._selects = selects
-        self.counts = MirrorCounts(plugins, count_letters, plugins.process_host.monotonic)
+        self.counts = MirrorCounts(plugins, count_letters)
         self._swapped: set[str] = set()
 
     async def check_copies(self, head: Head, stopped: Collection[str]) -> None:

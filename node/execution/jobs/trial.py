@@ -28,6 +28,7 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import Job, JobKey
+from node.execution.checks.shared_names import bind_shared_names
 from node.execution.host.change_rules import build_change_context
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl
@@ -43,7 +44,6 @@ from node.execution.jobs.planning import (
 )
 from node.execution.jobs.source_tables import SourceTable, list_source_tables
 from node.execution.pipeline.change_transforms import create_transforms
-from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import require_capability

@@ -37,7 +37,7 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.types import NULL
-from node.execution.host.change_rules import holds_mirror, publishes_changes, reshapes_rows
+from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields
@@ -96,7 +96,6 @@ class ChangeTransforms(ShardTransforms):
     def __init__(self, plugins: JobPlugins) -> None:
         super().__init__(plugins)
         self._tables: dict[str, TableTransforms] = {}
-        self.needed = self.needed or reshapes_rows(plugins.facts.spec)
 
     async def open(self, stream: str = "") -> None:  # noqa: ARG002 -- each table has its own
         self._tables = {}

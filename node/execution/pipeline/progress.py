@@ -9,16 +9,19 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Dropped, Position, Record
+from collect_node.plugin import Batch, Checkpoint, Dropped, Permanent, Position, Record, Retryable
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
+from node.execution.host.plugin_calls import StoreDeadLetters
 from node.execution.host.plugin_host import Cadence
-from node.execution.host.plugins import JobPlugins
+from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
-from node.execution.pipeline.cursor_gaps import warn_of_added_columns
+from node.execution.pipeline.sink_check import explain_lost_commits
+from node.execution.pipeline.sinks import is_same_position
+from node.problems import Refused
 from state.facts import (
     STAGES,
     Drops,
@@ -30,6 +33,8 @@ from state.facts import (
     merge_schema_changes,
 )
 
+_LEDGER_TIMEOUT = 600.0
+"""Seconds for which a shard tries again if no replica stores its dead letters."""
 MAX_EXAMPLE_LENGTH = 100
 """Characters kept of the example for a dropped record."""
 
@@ -37,12 +42,15 @@ MAX_EXAMPLE_LENGTH = 100
 class ShardProgress:
     """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
 
-    def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None], now: float) -> None:
+    def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None]) -> None:
         self._job = job = plugins.facts.job
-        self._cadence = cadence
+        self.cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
-        self._reported_at = self._lap_at = now
+        self._now = plugins.process_host.monotonic
+        self._reported_at = self._lap_at = self.committed_at = self._now()
+        self.is_first_pass = True
+        """Records count only in the first pass over the source; see `sinks`."""
         self._spent = dict.fromkeys(STAGES, 0.0)
         self._live = JobCounts()
         self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.schedule)
@@ -100,17 +108,24 @@ class ShardProgress:
         obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
         return None if obstacle or self.letters.uncommitted else records
 
-    def on_sinks_opened(self, sink_records: int | None, max_cursor: Any) -> None:
-        """Adopt the state that the sinks report when they are opened.
+    def on_sinks_opened(self, stored: Checkpoint) -> None:
+        """Adopt what the last sink has committed. Raises SinkConflict if it has lost records that cannot be read again.
 
-        `sink_records`: records in the last sink; those that this attempt wrote are subtracted. `max_cursor`: the
-        highest cursor value that the sink stored. The node that committed it may have died before reporting it.
+        That includes the highest cursor value, because the node that committed it may have died before reporting it.
         """
-        if sink_records is not None:
-            self._initial_records = sink_records - self.counts.written
+        has_lost_records = False
+        if stored.committed_records is not None:
+            has_lost_records = stored.committed_records < max(self._job.records, self.records)
+            self._initial_records = stored.committed_records - self.counts.written
         if self._field is not None:
-            self._max_cursor = self._max_cursor.include_cursor(max_cursor)
-            self._pending_cursor = self._pending_cursor.include_cursor(max_cursor)
+            self._max_cursor = self._max_cursor.include_cursor(stored.max_cursor)
+            self._pending_cursor = self._pending_cursor.include_cursor(stored.max_cursor)
+        if has_lost_records and not (
+            self._plugins.facts.replayable or is_same_position(stored.position, self.position)
+        ):
+            raise explain_lost_commits(self._plugins.facts)
+        if self._job.key.kind == "shard":  # not solo jobs: they may be tiny and many
+            self.send_report(self._now())
 
     def count_read_records(self, batch: Batch, step: str) -> None:
         self._live.read += len(batch.records) + len(batch.rejected)
@@ -154,7 +169,7 @@ class ShardProgress:
             if not self.first_fields and batch.records and self.pending_cursor is None:
                 self.first_fields = [*list_batch_fields(batch)]
 
-    def count_written_records(self, *, written: int, skipped: int) -> None:
+    def count_written_records(self, *, written: int = 0, skipped: int = 0) -> None:
         """Count a batch that the sinks have taken."""
         self._live.written += written
         self._live.skipped += skipped
@@ -163,14 +178,29 @@ class ShardProgress:
         stable_positions = self._job.letters or (self._plugins.facts.deterministic and self._plugins.facts.replayable)
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
+    async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
+        """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
+        job = self._job
+        ask = self._plugins.process_host.ask
+        if ask is None or job.letters:
+            return False
+        try:
+            await ask(StoreDeadLetters(job.key, job.token, job.sink_run, job.attempt, letters))
+        except UNENCODABLE as error:
+            raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
+        except Refused as refused:
+            if refused.problem.status == 501:  # the worker of a runner without a ledger
+                return False
+            raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_TIMEOUT, code="ledger") from None
+        return True
+
     def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
         """Mark everything read so far as committed.
 
         `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
         """
         self._live.dead = self.letters.count
-        if self._plugins.notices.pending.schema_changes:
-            warn_of_added_columns(self._plugins)
+        self.committed_at = self._now()
         if notices := self._plugins.notices.take_notices():
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
@@ -189,19 +219,29 @@ class ShardProgress:
         self.letters.drop_uncommitted_letters()
         self._plugins.notices.pending.changed = {}
         self._live = msgspec.structs.replace(self.counts)
+        self.committed_at = self._now()  # otherwise every batch would get its own commit
         self._reached = None
         self._pending_cursor = self._max_cursor
 
-    def record_stage_time(self, stage: str, now: float) -> None:
+    def record_stage_time(self, stage: str) -> None:
         """Add the time since the previous call to `stage`, one of `STAGES`."""
+        now = self._now()
         self._spent[stage] += now - self._lap_at
         self._lap_at = now
 
     def _round_stage_times(self) -> StageTimes:
         return tuple([int(seconds * 1000) for seconds in self._spent.values()])
 
-    def is_report_due(self, now: float) -> bool:
-        return now - self._reported_at >= self._cadence.report_seconds
+    def report_if_due(self, now: float) -> None:
+        if now - self._reported_at >= self.cadence.report_seconds:
+            self.send_report(now)
+
+    def report_commit(self, *, has_letters: bool) -> None:
+        """A change stream may commit many times a second, so not each of its commits gets a report."""
+        if has_letters or not self._plugins.facts.captures_changes:
+            self.send_report(self.committed_at)
+        else:
+            self.report_if_due(self.committed_at)
 
     def send_report(self, now: float) -> None:
         self._reported_at = now
@@ -247,7 +287,7 @@ class ShardProgress:
 
     def _flush_letters(self) -> tuple[DeadLetter, ...]:
         """Send the dead letters in chunks, so that no report grows too large. Returns the last chunk, unsent."""
-        chunk_size = self._cadence.commit_letters
+        chunk_size = self.cadence.commit_letters
         while len(self._unsent_letters) > chunk_size:
             self._emit_report(tuple(self._unsent_letters[:chunk_size]))
             del self._unsent_letters[:chunk_size]

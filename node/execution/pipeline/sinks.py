@@ -413,16 +413,15 @@ class ShardSinks:
             self.step = sink.step
             await sink.commit_empty_stream()
 
-    async def close(self) -> list[Exception]:
-        """Shut down all sinks. Returns their errors; nothing committed depends on them."""
-        errors = []
+    async def close(self) -> None:
+        """Shut down all sinks. Their errors are only logged, because nothing committed depends on them."""
         for sink in self._sinks:
             try:
                 await sink.plugin.shutdown()
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
-                errors.append(error)
+                task = self._facts.job.key.task
+                self._plugins.process_host.log("a sink failed to close", error=type(error).__name__, task=task)
         self._sinks = []
-        return errors
 
 
 def is_same_position(first: Any, second: Any) -> bool:

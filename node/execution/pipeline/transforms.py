@@ -11,6 +11,7 @@ from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError,
 from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from node.execution.host.binding import SINK
+from node.execution.host.change_rules import reshapes_rows
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys
@@ -31,6 +32,12 @@ def check_batch_type(batch: object) -> None:
         raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
 
 
+def needs_transforms(plugins: JobPlugins) -> bool:
+    """Check whether the records of a job are transformed, or their fields are bound to names in its task."""
+    spec = plugins.facts.spec
+    return bool(spec.transform) or plugins.binder.is_needed or (plugins.facts.follows_log and reshapes_rows(spec))
+
+
 class ShardTransforms:
     """All transforms of one shard. `step`: the transform that is running, for error messages."""
 
@@ -41,7 +48,7 @@ class ShardTransforms:
         self._last_untyped_step = -1
         self._thread: TransformThread | None = None
         self.step = ""
-        self.needed = bool(plugins.facts.spec.transform) or plugins.binder.is_needed
+        self.needed = needs_transforms(plugins)
 
     async def open(self, stream: str = "") -> None:
         """`stream`: the table of a change stream that the transforms are for."""

@@ -15,7 +15,7 @@ from collect_node.plugin import Source
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
-from node.execution.pipeline import rewinds
+from node.execution.checks import rewinds
 from node.spec.units import format_duration
 from plugins.changes.stops import DELIVERY_CODE, MASK_KEY_CODE, UNMASKED_CODE
 

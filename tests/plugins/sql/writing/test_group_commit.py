@@ -22,8 +22,8 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
+from node.execution.jobs import first_run
 from node.execution.jobs.job import JobRun
-from node.execution.pipeline import first_run
 from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN

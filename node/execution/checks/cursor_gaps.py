@@ -12,10 +12,10 @@ import textwrap
 from collections.abc import Sequence
 
 from collect_node.plugin.tables import DELETED_AT
+from node.execution.checks.rewinds import format_gap
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.rewinds import format_gap
 
 COLUMNS_KEY = "\ncolumns"
 """In the source state, beside the keys of the source."""

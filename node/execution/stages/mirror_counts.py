@@ -102,11 +102,11 @@ async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) 
 class MirrorCounts:
     """The `MirrorCounter` of one attempt. `count_letters`: returns the number of the shard's dead letters."""
 
-    def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int], now: Callable[[], float]) -> None:
+    def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int]) -> None:
         self._plugins = plugins
         self._facts = plugins.facts
         self._count_letters = count_letters
-        self._now = now
+        self._now = plugins.process_host.monotonic
         self.deletes_rows = _deletes_rows(plugins.facts)
         self._kinds: dict[str, Counter[str]] = {}
         """Stream -> the kinds of the changes that its visible copy has got since the last checkpoint."""

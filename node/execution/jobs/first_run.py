@@ -23,9 +23,9 @@ from node.core.protocol.jobs import FixedPlan
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import build_identity, encode_identity
 from node.execution.pipeline.sinks import ShardSinks
+from node.execution.stages.assembly import build_pipeline
 from plugins.capabilities import CommitsFirstRun, require_capability
 from plugins.records.json_batches import to_json_batch
 
@@ -71,7 +71,7 @@ async def publish_small_run(plugins: JobPlugins, plan: FixedPlan, control: JobCo
         replace(plugins.facts.job, key=key, plan=plan.shards[0], schema=plan.schema, dead_budget=0)
     )
     sinks = DeferredSinks(shard, msgspec.to_builtins(plan))
-    pipeline = Pipeline(shard, plugins.process_host, control, lambda _: None, sinks)
+    pipeline = build_pipeline(shard, control, lambda _: None, sinks)
     try:
         with contextlib.suppress(Exception):  # the shard meets the same error, and reports it
             await pipeline.run()

@@ -11,8 +11,8 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.changes import Alteration
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.mirror_counts import name_table_stream
 from node.execution.pipeline.sinks import ShardSinks
+from node.execution.stages.mirror_counts import name_table_stream
 from node.spec import streams
 from node.spec.fields import list_needed_fields
 from plugins.capabilities import AltersMirrors, require_capability

@@ -1,0 +1,79 @@
+"""Keeps a run from replacing rows by nothing, because its input is empty, is an error document, or was rejected.
+
+A failed export looks like an empty one, so only a source that `reads_tables` is believed to be empty. For all other
+sources, the user says so with `expect.records = 0`. A run that only appends or upserts destroys nothing, and goes on.
+
+The check runs just before a run or one of its streams is published, and only if it has no records. It asks the sink
+whether there are rows to lose, so it also holds for a task without a history, such as that of `collect copy`.
+"""
+
+from collect_node.plugin import Permanent, Verifiable
+from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import JobCounts
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.spec.effective import deletes_rows
+from node.spec.streams import has_placeholder
+from plugins.registry import PluginRegistry
+
+EMPTY_INPUT = "empty-input"
+"""The code of the error."""
+
+
+def trusts_empty_input(spec: TaskSpec, registry: PluginRegistry) -> bool:
+    """Check whether an input without rows means that the source has none."""
+    return spec.expect.records == 0 or registry.get_source(spec.source["plugin"]).reads_tables
+
+
+def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCounts) -> str:
+    """Say why a result with these counts must not replace earlier rows; "" if it may."""
+    if counts.written:
+        return ""
+    if counts.dead:
+        return (
+            f"no row is usable ({format_count(counts.dead, 'row')} rejected), so the earlier result stays; "
+            "the dead letters give the reasons. Correct the input, and run it again"
+        )
+    if counts.skipped or trusts_empty_input(spec, registry):
+        return ""
+    return (
+        "the input is empty, so the earlier result stays. Correct the input and run it again, or "
+        "set expect.records = 0 if it may be empty"
+    )
+
+
+async def refuse_empty_result(plugins: JobPlugins, counts: JobCounts) -> None:
+    """Raise Permanent if publishing the run would replace rows by nothing. `counts`: those of the run or its stream."""
+    if counts.written or plugins.facts.job.letters:
+        return
+    reason = explain_empty_result(plugins.facts.spec, plugins.facts.registry, counts)
+    if not reason:
+        return
+    for index in range(len(plugins.facts.spec.sink)):
+        if await _would_lose_rows(plugins, index):
+            raise Permanent(reason, code=EMPTY_INPUT)
+
+
+async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
+    facts = plugins.facts
+    job = facts.job
+    table = facts.spec.sink[index]
+    sink = facts.get_sink_traits(index)
+    replaces = replaces_rows(facts, index)
+    begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
+    if "replace" not in sink.modes or facts.captures_changes or not (replaces or begins_generation):
+        return False
+    if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
+        # A site that was installed again has no history, and is told to take over what the main mesh has.
+        return job.had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)
+    content = await plugins.read_sink_content(index)
+    return content.has_records and (replaces or content.history.generation < job.generation)
+
+
+def replaces_rows(facts: JobFacts, index: int) -> bool:
+    """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
+    table = facts.spec.sink[index]
+    if not facts.job.replaces or "replace" not in facts.get_sink_traits(index).modes:
+        return False
+    return facts.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)

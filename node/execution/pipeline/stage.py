@@ -1,0 +1,67 @@
+"""The points at which a feature can take part in a pipeline."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    Permanent,
+)
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.sinks import ShardSinks
+from node.execution.pipeline.source import ShardSource
+
+ReadBatch = Callable[[], Awaitable[Batch]]
+
+
+@dataclass(eq=False)
+class Stage:
+    """A feature of a pipeline. A subclass overrides only the methods that it needs; they are called in this order.
+
+    One instance serves all attempts of a job. Whatever an attempt has not committed is read again by the next one.
+    """
+
+    plugins: JobPlugins
+    source: ShardSource
+    sinks: ShardSinks
+    progress: ShardProgress
+    control: JobControl
+
+    def name_step(self) -> str:
+        """Name the plugin that this stage is running, for error messages; "" if there is none."""
+        return ""
+
+    async def start(self) -> None:
+        """Prepare the job. No plugin exists yet."""
+
+    async def open(self) -> None:
+        """Prepare an attempt. The sinks are open, and know their positions."""
+
+    def prepare_source(self, context: CollectContext) -> CollectContext:
+        """Return the context with which the source, which now exists, is to be read."""
+        return context
+
+    async def read(self, read_next: ReadBatch) -> Batch:
+        """Return the next batch of the source, before its records are counted. StopAsyncIteration ends the source.
+
+        A stage may wait here: the job can still commit and stop. After a `CollectError`, earlier batches are committed.
+        """
+        return await read_next()
+
+    async def apply(self, batch: Batch) -> Batch:
+        """Return the batch that the next stage gets, and at last the sinks. Its `start` and `end` must not change."""
+        return batch
+
+    def on_source_end(self) -> None:
+        """The source was read to its end. The last commit follows."""
+
+    def on_commit(self, checkpoint: Checkpoint | None) -> None:
+        """The sinks have committed all batches so far. None: they have only flushed them into an open transaction."""
+
+    def recover(self, error: Permanent) -> bool:  # noqa: ARG002 -- for subclasses
+        """Return True if a new attempt from the last commit can avoid the error. Otherwise the job fails."""
+        return False

@@ -1,0 +1,60 @@
+"""Decides which stages a job needs, and builds its pipeline."""
+
+import math
+import sys
+from collections.abc import Callable
+
+from node.core.protocol.jobs import JobReport
+from node.execution.host.loop import JobControl
+from node.execution.host.plugin_host import Cadence
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.pipeline import Pipeline
+from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.sinks import ShardSinks
+from node.execution.pipeline.source import CreateSource, ShardSource
+from node.execution.pipeline.stage import Stage
+from node.execution.pipeline.transforms import needs_transforms
+from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
+from node.execution.stages.cursor_warnings import CursorStage
+from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
+from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
+from node.execution.stages.site_field import SiteFieldStage
+from node.execution.stages.transforming import TransformStage
+
+_SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
+"""For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
+
+
+def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
+    """List the stages of a job, in the order in which a batch passes them. A plain copy of a table has none."""
+    facts = plugins.facts
+    job = facts.job
+    is_needed = {
+        RateLimitStage: facts.needs_rate_limit,
+        QuotaStage: job.policy is not None,
+        ErrorDocumentStage: may_replace_by_document(facts),
+        TransformStage: needs_transforms(plugins),
+        SampleStage: facts.spec.limit is not None,
+        SiteFieldStage: facts.writes_to_buffer,
+        SharedNamesStage: facts.captures_changes,
+        MirrorStage: facts.captures_changes and not facts.writes_to_buffer,
+        TableStopsStage: facts.registry.get_source(facts.source).captures_changes,
+        CursorStage: job.cursor is not None or bool(job.notes),
+    }
+    return [stage for stage in is_needed if is_needed[stage]]
+
+
+def build_pipeline(
+    plugins: JobPlugins,
+    control: JobControl,
+    emit: Callable[[JobReport], None],
+    sinks: ShardSinks | None = None,
+    source: CreateSource | None = None,
+) -> Pipeline:
+    """`emit` receives the progress reports. `sinks`, `source`: in place of those that the task names."""
+    host = plugins.process_host
+    progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.facts.job.letters else host.cadence, emit)
+    reader = ShardSource(plugins, source or plugins.create_source)
+    sinks = sinks or ShardSinks(plugins)
+    stages = [stage(plugins, reader, sinks, progress, control) for stage in list_stages(plugins)]
+    return Pipeline(reader, stages, sinks, progress=progress, control=control, host=host)

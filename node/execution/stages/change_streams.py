@@ -1,0 +1,91 @@
+"""The stages of a source that follows the log of a database."""
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    Permanent,
+    TableError,
+)
+from collect_node.plugin.errors import SHARED_CODES
+from node.execution.checks.shared_names import bind_shared_names
+from node.execution.host.secrets import mask_secrets, replace_surrogates
+from node.execution.pipeline.stage import Stage
+from node.execution.stages.mirror_alterations import MirrorAlterations
+from node.execution.stages.mirror_counts import MirrorCounts
+from plugins.changes.stops import StopsTables, TableStops
+
+
+class SharedNamesStage(Stage):
+    """The check of the names that are given for several tables. Other runs have a plan, which does that."""
+
+    _is_binding = False
+
+    def name_step(self) -> str:
+        return self.source.step if self._is_binding else ""
+
+    async def open(self) -> None:
+        self._is_binding = True
+        await bind_shared_names(self.plugins)
+        self._is_binding = False
+
+
+class MirrorStage(Stage):
+    """The stage that lets the source count and alter the tables of a mirror."""
+
+    _counts: MirrorCounts | None = None
+
+    def prepare_source(self, context: CollectContext) -> CollectContext:
+        if not context.changes.mirrors:
+            return context
+        self._counts = MirrorCounts(self.plugins, lambda: self.progress.letters.count)
+        editor = MirrorAlterations(self.plugins, self.sinks, self.control)
+        return replace(context, changes=replace(context.changes, counter=self._counts, editor=editor))
+
+    async def apply(self, batch: Batch) -> Batch:
+        if self._counts is not None:
+            self._counts.record_batch(batch)
+        return batch
+
+    def on_commit(self, checkpoint: Checkpoint | None) -> None:
+        if self._counts is not None and checkpoint is None:
+            self._counts.record_flush()
+
+
+class TableStopsStage(Stage):
+    """The stage that starts an attempt over without the table that has a fault; see `plugins.changes.stops`."""
+
+    _stops: TableStops | None = None
+
+    def prepare_source(self, context: CollectContext) -> CollectContext:
+        if isinstance(self.source.plugin, StopsTables):
+            self.source.plugin.stops = self._stops = self._stops or self._create_stops(mirrors=context.changes.mirrors)
+        return context
+
+    def on_commit(self, checkpoint: Checkpoint | None) -> None:
+        if self._stops is not None and checkpoint is not None:
+            self._stops.add_delivery_faults(self.sinks.list_stopped_tables())
+
+    def recover(self, error: Permanent) -> bool:
+        """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
+        stops = self._stops
+        source = self.plugins.facts.spec.source
+        if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
+            return False  # a new temporary slot begins after the changes that were rolled back
+        if not isinstance(error, TableError):
+            if stops.swaps_singly or error.code in SHARED_CODES or not self.sinks.swaps_several_tables:
+                return False
+            stops.swaps_singly = True
+            return True
+        if not stops.may_stop(error.table):
+            return False
+        text = replace_surrogates(mask_secrets(str(error), self.plugins.credentials.secret_values))
+        stops.add_fault(TableError(error.table, text, code=error.code))
+        return True
+
+    def _create_stops(self, *, mirrors: bool) -> TableStops:
+        """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
+        retries = mirrors and not self.plugins.facts.spec.source.get("temporary_slot")
+        return TableStops(retries=retries, refresh_command=self.plugins.facts.format_run_command("--full-refresh"))

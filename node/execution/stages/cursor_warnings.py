@@ -1,0 +1,24 @@
+"""The stage that warns of what an incremental run misses below its cursor."""
+
+from collect_node.plugin import (
+    Checkpoint,
+)
+from node.execution.checks.cursor_gaps import warn_of_added_columns, warn_of_shared_cursor
+from node.execution.checks.rewinds import check_rewind
+from node.execution.pipeline.stage import Stage
+from plugins.capabilities import ReadsParents
+
+
+class CursorStage(Stage):
+    """The part of `rewinds` and `cursor_gaps` that a plan cannot know."""
+
+    def on_source_end(self) -> None:
+        source = self.source.plugin
+        if source is not None and source.highest_cursor is not None:
+            check_rewind(self.plugins.facts, source.highest_cursor, self.plugins.notices.warn)
+        if isinstance(source, ReadsParents) and source.shares_cursor:
+            warn_of_shared_cursor(self.plugins.facts, self.plugins.notices)
+
+    def on_commit(self, checkpoint: Checkpoint | None) -> None:
+        if checkpoint is not None and self.plugins.notices.pending.schema_changes:
+            warn_of_added_columns(self.plugins)

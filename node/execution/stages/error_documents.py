@@ -1,0 +1,89 @@
+"""The stage that keeps an error page or an error message from replacing rows; see `checks.empty_input`."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Record, Rejected
+from node.execution.checks.empty_input import replaces_rows
+from node.execution.host.facts import JobFacts
+from node.execution.host.records import list_first_records
+from node.execution.pipeline.stage import ReadBatch, Stage
+
+_DOCUMENT_START = re.compile(
+    r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$|(http\S* )?[45]\d\d[ :-]+"
+    r"(bad |unauthori|forbidden|not found|too many|internal server|service (temporarily )?unavailable|gateway time))",
+    re.IGNORECASE,
+)
+"""Matches the name of a column if a web page, an XML or JSON document, or an HTTP status line was read as CSV."""
+_NOT_A_LETTER = re.compile(r"[^a-z]")
+_ERROR_KEYS = frozenset({"error", "errors", "errormessage", "errordescription", "exception", "fault"})
+_MESSAGE_KEYS = frozenset({"message", "msg", "detail", "details", "description", "reason", "title", "code", "status"})
+_ENVELOPE_KEYS = frozenset({
+    "data", "documentationurl", "errorcode", "hostid", "instance", "ok", "path", "requestid", "resource", "result",
+    "statuscode", "success", "timestamp", "traceid", "type",
+})  # fmt: skip
+_ERROR_TEXT = re.compile(
+    r"^[45]\d\d$|error|fail|denied|forbidden|unauthori[sz]ed|authenticat|credentials|not found|no ?such|invalid|expired"
+    r"|rate limit|too many|exceeded|unavailable|maintenance|timed? ?out|bad (request|gateway)|try again",
+    re.IGNORECASE,
+)
+
+
+class ErrorDocumentStage(Stage):
+    """The stage that turns an error document into rejected rows."""
+
+    async def read(self, read_next: ReadBatch) -> Batch:
+        batch = await read_next()
+        facts = self.plugins.facts
+        is_first = self.source.position is None or not (self.progress.has_read_records or facts.job.resume)
+        return _reject_error_document(facts, batch, is_first=is_first) if batch.records else batch
+
+
+def may_replace_by_document(facts: JobFacts) -> bool:
+    """Check whether the run replaces rows, and its source could take an error document for data."""
+    replaces = any(replaces_rows(facts, index) for index in range(len(facts.spec.sink)))
+    return replaces and not (facts.job.letters or facts.registry.get_source(facts.source).reads_tables)
+
+
+def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
+    """`is_first`: the shard has no records yet."""
+    (first,) = _list_records(batch, 1)
+    column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
+    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_error_message(first)
+    if column is None and not is_message:
+        return batch
+    if column is None and all(value is None for value in first.values()):  # such as `{}`
+        return replace(batch, records=[])
+    if column is None:
+        reason = "the input is an error message; if it is data, set expect.records = 1"
+        return replace(batch, records=[], rejected=[*batch.rejected, Rejected(first, reason, "error-document")])
+    reason = "the input is a web page or another document, not a table"
+    records = _list_records(batch, len(batch.records))
+    rejected = [Rejected(record, reason, "error-document") for record in records if record.get(column) is not None]
+    kept = [record for record in records if record.get(column) is None and any(record.values())]
+    return replace(batch, records=kept, rejected=[*batch.rejected, *rejected])
+
+
+def _list_records(batch: Batch, limit: int) -> list[Record]:
+    records: Sequence[Any] = list_first_records(batch.records, limit)
+    return [msgspec.to_builtins(record) if isinstance(record, msgspec.Struct) else record for record in records]
+
+
+def _is_error_message(record: Mapping[str, Any]) -> bool:
+    """Recognise what a server sends in place of data, such as `{"code": 401, "message": "Session expired"}`."""
+    fields = {}
+    for name, value in record.items():
+        if value is not None:
+            key = _NOT_A_LETTER.sub("", str(name).lower())
+            if key not in _ERROR_KEYS | _MESSAGE_KEYS | _ENVELOPE_KEYS:
+                return False
+            fields[key] = value
+    if fields.get("data") or fields.get("result"):
+        return False
+    if not fields or any(map(fields.get, _ERROR_KEYS)) or any(fields.get(name) is False for name in ("ok", "success")):
+        return True
+    return any(_ERROR_TEXT.search(str(fields.get(name, ""))) for name in (*_MESSAGE_KEYS, "statuscode"))

@@ -1,0 +1,70 @@
+"""The stages that limit how fast and how much a shard reads."""
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Retryable,
+)
+from node.execution.host.records import slice_records
+from node.execution.pipeline.stage import ReadBatch, Stage
+
+_QUOTA_DELAY = 15.0
+_QUOTA_TIMEOUT = 86_400.0
+"""Seconds until the usage of a tenant includes what a shard has stored, and for which it may make no progress."""
+
+
+class RateLimitStage(Stage):
+    """The rate limit of a source that does not apply it itself."""
+
+    async def read(self, read_next: ReadBatch) -> Batch:
+        batch = await read_next()
+        self.progress.record_stage_time("source")
+        try:
+            if self.control.stop_reason is None:
+                await self.plugins.budget.take(len(batch.records) + len(batch.rejected))
+        finally:
+            self.progress.record_stage_time("rate limit")
+        return batch
+
+
+class QuotaStage(Stage):
+    """The stage that ends an attempt which has read more than a whole quota of its tenant.
+
+    Quotas only keep shards from starting. Without this, one endless or highly compressed file could fill the disk.
+    """
+
+    _new_bytes = 0
+
+    async def read(self, read_next: ReadBatch) -> Batch:
+        quota = self.plugins.facts.byte_quota
+        if quota is not None and self._new_bytes > max(quota, self.progress.cadence.commit_bytes):
+            raise Retryable(
+                f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
+                "quotas storage and bytes_per_day allow it",
+                after=_QUOTA_DELAY,
+                give_up_after=_QUOTA_TIMEOUT,
+                code="quota",
+            )
+        return await read_next()
+
+    async def apply(self, batch: Batch) -> Batch:
+        self._new_bytes += batch.bytes if self.sinks.last_sink_active else 0
+        return batch
+
+
+class SampleStage(Stage):
+    """The `limit` of a sample. Its source counts as read when so many records are written."""
+
+    async def read(self, read_next: ReadBatch) -> Batch:
+        if self._count_allowed_records() <= 0:
+            raise StopAsyncIteration
+        return await read_next()
+
+    async def apply(self, batch: Batch) -> Batch:
+        if self.sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(batch.records):
+            return replace(batch, records=slice_records(batch.records, allowed))
+        return batch
+
+    def _count_allowed_records(self) -> int:
+        return (self.plugins.facts.spec.limit or 0) - self.progress.written_records
