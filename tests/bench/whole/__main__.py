@@ -15,7 +15,7 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from plugins.files.stores.uploads import CLOSED_SECONDS
 from tests.bench import rates
 from tests.bench.whole import report
-from tests.bench.whole.jobs import JOBS, MAIN_JOBS, Commands, MissingToolError
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, ROUTE_TABLES, Commands, MissingToolError
 from tests.bench.whole.lab import Lab, Measurement
 from tests.servers import ROOT
 
@@ -31,6 +31,8 @@ def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
     started_at = time.monotonic()
     while len(ours) < rounds or (len(ours) < SHORT_JOB_ROUNDS and time.monotonic() - started_at < MIN_SECONDS):
         for command, measurements in ((commands.ours, ours), (commands.native, native)):
+            lab.clear_outputs()
+            commands.prepare(command)
             measurements.append(lab.measure(command))
             if not commands.is_equal():
                 raise SystemExit(f"the copy differs from its source: {command[:300]}")
@@ -44,16 +46,18 @@ def _is_quiet() -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.whole", description=__doc__)
-    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}; or main, for the first nine")
+    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}; or main, for the first nine; or routes")
+    parser.add_argument("--tables", type=int, default=ROUTE_TABLES, help="of each route; needs --jobs")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--environment",
         type=lambda path: Path(path).absolute(),
         default=ROOT / ".venv-whole",
-        help="a virtual environment with requirements.txt, for the job duckdb",
+        help="a virtual environment with requirements.txt, for DuckDB and dlt",
     )
     flags = parser.parse_args()
-    names = flags.jobs.replace("main", ",".join(MAIN_JOBS)).split(",") if flags.jobs else [*JOBS]
+    chosen = flags.jobs.replace("main", ",".join(MAIN_JOBS)).replace("routes", ",".join(ROUTE_JOBS))
+    names = chosen.split(",") if chosen else [*JOBS]
     if unknown := set(names) - set(JOBS):
         parser.error(f"unknown jobs: {', '.join(unknown)}")
     was_quiet = bool(flags.jobs) or _is_quiet()
@@ -62,12 +66,12 @@ def main() -> int:
     for package in ("collect_node", *INTERNAL_PACKAGES):  # as pip does when it installs them
         compileall.compile_dir(ROOT / package, quiet=1)
     results = {}
-    with Lab(flags.environment) as lab:
+    with Lab(flags.environment, flags.tables if flags.jobs else ROUTE_TABLES) as lab:
         for name in names:
             try:
                 results[name] = measure_job(lab, JOBS[name].prepare(lab), flags.rounds)
             except MissingToolError as error:
-                print(f"{name:11}NOT RUN: {error}", flush=True)
+                print(f"{name:14}NOT RUN: {error}", flush=True)
             else:
                 print(report.format_line(name, results[name]), flush=True)
     is_complete = results.keys() == set(names)

@@ -15,7 +15,8 @@ from yarl import URL
 
 from tests.bench.whole.lab import Lab
 
-COPY = shlex.join([str(Path(sys.executable).with_name("collect")), "copy"])
+COLLECT = shlex.quote(str(Path(sys.executable).with_name("collect")))
+COPY = f"{COLLECT} copy"
 
 
 class Commands(NamedTuple):
@@ -23,6 +24,8 @@ class Commands(NamedTuple):
     native: str
     is_equal: Callable[[], bool]
     """Compares every value that the last command has written with the source."""
+    prepare: Callable[[str], object] = lambda _: None
+    """Gets the command that is measured next, and fills the empty outputs."""
 
 
 class Job(NamedTuple):
@@ -121,10 +124,17 @@ def copy_tables(lab: Lab, *, count: int, rows: str, far: bool = False) -> Comman
     )
 
 
-def copy_tables_into_duckdb(lab: Lab) -> Commands:
+def _build_duckdb_command(lab: Lab, source: str, file: str, statements: str) -> str:
+    """Let DuckDB run statements in a database `file`, with the PostgreSQL at the URL `source` attached."""
     extension = next(lab.environment.glob("lib/*/site-packages/*postgres_scanner/**/*.duckdb_extension"), None)
     if extension is None:
         raise MissingToolError(f"{lab.environment} lacks DuckDB's extension for PostgreSQL")
+    script = f"LOAD '{extension}'; ATTACH '{source}' AS source (TYPE postgres, READ_ONLY); BEGIN; {statements} COMMIT"
+    program = f"import duckdb; duckdb.connect({file!r}).execute({script!r})"
+    return shlex.join([str(lab.environment / "bin" / "python"), "-c", program])
+
+
+def copy_tables_into_duckdb(lab: Lab) -> Commands:
     database = _create_tables(lab, 200, SMALL_TABLE)
     rows = " UNION ALL ".join(f"SELECT {n} AS number, * FROM t{n}" for n in range(200))
     query = f"""SELECT number, id, name, (extract(epoch FROM "at") * 1000000)::bigint, price::decimal(20, 2)
@@ -134,10 +144,8 @@ def copy_tables_into_duckdb(lab: Lab) -> Commands:
         with duckdb.connect(lab.folder / "out" / "copy.duckdb", read_only=True) as db:
             return db.sql(query).fetchall() == lab.query(database, query)
 
-    script = f"LOAD '{extension}'; ATTACH '{lab.postgresql}/{database}' AS source (TYPE postgres, READ_ONLY); BEGIN;"
-    script += "".join(f"CREATE TABLE t{n} AS FROM source.t{n};" for n in range(200)) + "COMMIT"
-    program = f"import duckdb; duckdb.connect('out/copy.duckdb').execute({script!r})"
-    native = shlex.join([str(lab.environment / "bin" / "python"), "-c", program])
+    statements = "".join(f"CREATE TABLE t{n} AS FROM source.t{n};" for n in range(200))
+    native = _build_duckdb_command(lab, f"{lab.postgresql}/{database}", "out/copy.duckdb", statements)
     return Commands(f"{COPY} {lab.postgresql}/{database} out/copy.duckdb", native, is_equal)
 
 
@@ -162,6 +170,84 @@ def copy_mysql_tables(lab: Lab) -> Commands:
     )
 
 
+# ---- The other routes for many small tables
+
+ROUTE_TABLES = 60
+VERSIONED_TABLE = "SELECT g id, md5(g::text) AS name, g AS version FROM generate_series(1, 100) g"
+DLT_PROGRAM = """
+import sys, dlt
+from dlt.sources.sql_database import sql_database
+source = sql_database(sys.argv[1].replace("postgresql", "postgresql+psycopg2", 1))
+for table in source.resources.values():
+    table.apply_hints(incremental=dlt.sources.incremental("version"))
+pipeline = dlt.pipeline("copy", "out/dlt", destination=dlt.destinations.postgres(sys.argv[2]), dataset_name="public")
+pipeline.run(source, write_disposition="merge")
+"""
+
+
+class Routes:
+    """A database of small tables, and the commands for each way of copying it."""
+
+    def __init__(self, lab: Lab, *, far: bool) -> None:
+        self._lab = lab
+        self._names = [f"t{number}" for number in range(lab.route_tables)]
+        self._database = _create_tables(lab, lab.route_tables, VERSIONED_TABLE)
+        self._server = lab.far_postgresql if far else lab.postgresql
+        self._source = f"{self._server}/{self._database}"
+        self._sink = f"{self._server}/copy"
+
+    def _read_rows(self, database: str) -> list[tuple[object, ...]]:
+        return self._lab.query(database, *(f"SELECT id, name, version FROM {name} ORDER BY id" for name in self._names))
+
+    def _is_equal(self) -> bool:
+        return self._read_rows("copy") == self._read_rows(self._database)
+
+    def copy_incrementally(self) -> Commands:
+        if not any(self._lab.environment.glob("lib/*/site-packages/dlt")):
+            raise MissingToolError(f"{self._lab.environment} lacks dlt")
+        urls = [str(URL(url).with_password("unused")) for url in (self._source, self._sink)]  # dlt insists on one
+        dlt = shlex.join([str(self._lab.environment / "bin" / "python"), "-c", DLT_PROGRAM, *urls])
+        ours = f"{COPY} {self._source} {self._sink} --incremental version"
+        return Commands(ours, f"RUNTIME__DLTHUB_TELEMETRY=false {dlt}", self._is_equal)
+
+    def copy_changes(self) -> Commands:
+        def copy_and_change(command: str) -> None:
+            self._lab.measure(command)
+            updates = (f"UPDATE {name} SET version = version + 1000 WHERE id <= 5" for name in self._names[::10])
+            self._lab.query(self._database, *updates)
+
+        return self.copy_incrementally()._replace(prepare=copy_and_change)
+
+    def copy_into_prepared_tables(self) -> Commands:
+        near = self._lab.postgresql
+        return Commands(
+            f"{COPY} {self._source} {self._sink}",
+            f"pg_dump --data-only {self._source} | psql --quiet {self._sink}",
+            self._is_equal,
+            lambda _: self._lab.measure(f"pg_dump --schema-only {near}/{self._database} | psql --quiet {near}/copy"),
+        )
+
+    def migrate_into_prepared_tables(self) -> Commands:
+        return self.copy_into_prepared_tables()._replace(ours=f"{COLLECT} migrate {self._source} {self._sink} --yes")
+
+    def copy_to_parquet(self) -> Commands:
+        def is_equal() -> bool:
+            queries = (f"FROM '{self._lab.folder}/out/lake/{name}/*.parquet' ORDER BY id" for name in self._names)
+            return [row for query in queries for row in duckdb.sql(query).fetchall()] == self._read_rows(self._database)
+
+        options = "FORMAT parquet, COMPRESSION zstd, PER_THREAD_OUTPUT"
+        statements = "".join(f"COPY source.{name} TO 'out/lake/{name}' ({options});" for name in self._names)
+        native = _build_duckdb_command(self._lab, self._source, ":memory:", statements)
+        return Commands(f"{COPY} {self._source} out/lake/", f"mkdir out/lake && {native}", is_equal)
+
+
+def _define_route_jobs(name: str, title: str, tool: str, route: Callable[[Routes], Commands]) -> dict[str, Job]:
+    return {
+        name: Job(f"{ROUTE_TABLES} tables, {title}", tool, lambda lab: route(Routes(lab, far=False))),
+        f"{name}-far": Job(f"{ROUTE_TABLES} tables, {title}, 20 ms", tool, lambda lab: route(Routes(lab, far=True))),
+    }
+
+
 def _define_postgresql_job(title: str, count: int, rows: str, *, far: bool = False) -> Job:
     return Job(title, "pg_dump", partial(copy_tables, count=count, rows=rows, far=far))
 
@@ -177,9 +263,17 @@ MAIN_JOBS = {
     "app": _define_postgresql_job("500,000 rows with uuid, jsonb and arrays", 1, APPLICATION_TABLE),
     "blobs": _define_postgresql_job("300 values of 512 kB", 1, BLOB_TABLE),
 }
-"""The jobs that count for the geometric mean."""
+"""The plain copies. Their geometric mean has a limit."""
+ROUTE_JOBS = {
+    **_define_route_jobs("first", "first incremental run", "dlt", Routes.copy_incrementally),
+    **_define_route_jobs("nightly", "a tenth has new rows", "dlt", Routes.copy_changes),
+    **_define_route_jobs("prepared", "into prepared tables", "pg_dump", Routes.copy_into_prepared_tables),
+    **_define_route_jobs("parquet", "to Parquet", "DuckDB", Routes.copy_to_parquet),
+    **_define_route_jobs("migration", "verified migration", "pg_dump", Routes.migrate_into_prepared_tables),
+}
 JOBS = {
     **MAIN_JOBS,
+    **ROUTE_JOBS,
     "mysql": Job("21 tables, MariaDB to PostgreSQL", "pgloader", copy_mysql_tables),
     "duckdb": Job("200 small tables, PostgreSQL to DuckDB", "DuckDB", copy_tables_into_duckdb),
     "tables2000": _define_postgresql_job("2,000 small tables, PostgreSQL to PostgreSQL", 2000, SMALL_TABLE),

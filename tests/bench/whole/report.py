@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from tests.bench.movers.report import Limit, replace_block
-from tests.bench.whole.jobs import JOBS, MAIN_JOBS
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS
 from tests.bench.whole.lab import Measurement
 from tests.servers import ROOT
 
@@ -13,6 +13,7 @@ MAX_MEAN_RATIO = 2.5
 MAX_RATIO = 4
 MAX_FAR_RATIO = 1.5
 MAX_GROWTH = 1.5
+MAX_NIGHTLY_RATIO = 0.6
 
 
 class Result(NamedTuple):
@@ -26,7 +27,7 @@ class Result(NamedTuple):
 
 def format_line(name: str, result: Result) -> str:
     ours, native = (f"{run.seconds:7.2f} s {run.cpu:6.2f} s CPU {run.megabytes:4} MB" for run in result)
-    return f"{name:11}ours {ours}   {JOBS[name].native_tool:9}{native} {result.ratio:6.1f} x"
+    return f"{name:14}ours {ours}   {JOBS[name].native_tool:9}{native} {result.ratio:6.1f} x"
 
 
 def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
@@ -38,6 +39,8 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
         yield Limit(f"the same, at worst ({worst})", ratios[worst], MAX_RATIO)
     if "far" in results:
         yield Limit("the same, over the slow link", results["far"].ratio, MAX_FAR_RATIO)
+    for name in sorted(results.keys() & {"nightly", "nightly-far"}):
+        yield Limit(f"time over dlt's ({name})", results[name].ratio, MAX_NIGHTLY_RATIO)
     if {"tables", "tables2000"} <= results.keys():
         growth = results["tables2000"].ours.seconds / results["tables"].ours.seconds / 10
         yield Limit("time for a table, 2,000 over 200 tables", growth, MAX_GROWTH)
@@ -45,10 +48,12 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
 
 def write_pages(results: Mapping[str, Result], machine: str) -> None:
     """`results`: of all jobs."""
-    mean = statistics.geometric_mean(results[name].ratio for name in MAIN_JOBS)
+    counted = [name for name in (*MAIN_JOBS, *ROUTE_JOBS) if JOBS[name].native_tool != "dlt"]
+    mean = statistics.geometric_mean(results[name].ratio for name in counted)
     summary = (
         f"The whole command takes {mean:.1f} times as long as the native tool "
-        f"(geometric mean of the first {len(MAIN_JOBS)} jobs; {machine})."
+        f"(geometric mean of {len(counted)} jobs), and a nightly incremental run "
+        f"{results['nightly'].ratio:.1f} times as long as dlt ({machine})."
     )
     lines = ["| job | `collect copy` | native tool | ratio | our peak memory |", "|---|---:|---:|---:|---:|"]
     lines += [
@@ -58,7 +63,7 @@ def write_pages(results: Mapping[str, Result], machine: str) -> None:
     ]
     replace_block(ROOT / "docs" / "internals" / "performance.md", "whole", "\n".join([summary, "", *lines]))
     (ROOT / "docs" / "internals" / "whole.svg").write_text(render_chart(results))
-    image = "![Seconds for each job: collect copy against DuckDB, pg_dump and pgloader](docs/internals/whole.svg)"
+    image = "![Seconds for each job: collect copy against DuckDB, pg_dump, pgloader and dlt](docs/internals/whole.svg)"
     replace_block(ROOT / "README.md", "whole", f"{summary}\n{image}")
 
 
