@@ -114,14 +114,19 @@ class CommitsFirstRun(Capability):
 
 
 class SmallStream(NamedTuple):
-    """All records of a stream. `shard`: its only shard.
+    """All records that a run collects of a stream. `shard`: its only shard, which cannot be run.
 
-    `changed`: counts inexact values by field and reason. It grows when `EncodedRows` are decoded.
+    `changed`: counts inexact values by field and reason. It grows when `EncodedRows` are decoded. The other fields
+    are what `plan` and `collect` would have set on the source.
     """
 
     shard: ShardPlan
     batch: Batch
     changed: dict[tuple[str, str], int]
+    source_state: Mapping[str, Any] = {}
+    highest_cursor: Any = None
+    planned_columns: Sequence[str] = ()
+    unique_keys: Sequence[Sequence[str]] = ()
 
 
 class ReadsSmallStreams(Capability):
@@ -135,7 +140,10 @@ class ReadsSmallStreams(Capability):
     def read_small_streams(
         self, contexts: Mapping[str, CollectContext]
     ) -> AsyncGenerator[dict[str, SmallStream], None]:
-        """Yield groups of streams in full, from the snapshot that `plan` then uses. It may leave out any stream."""
+        """Yield groups of streams, each in the given order. It may leave out any.
+
+        Those that are read in full come from the snapshot that `plan` then uses.
+        """
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

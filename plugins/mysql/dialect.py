@@ -28,6 +28,7 @@ from plugins.mysql.types import MAX_SCALE
 from plugins.network.tunnel import TunnelLoop
 from plugins.reading.snapshots import SnapshotLost
 from plugins.records.mysql_json import respell_numbers
+from plugins.sql.catalog import END_OF_TABLE, split_columns
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -50,6 +51,9 @@ from plugins.sql.database import (
     TableSequence,
     WriteRules,
     build_lock_wait_error,
+    fetch_digests,
+    group_rows,
+    split_tables,
 )
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
@@ -254,6 +258,16 @@ WHERE referenced_table_name IS NOT NULL
 
 _TABLES = f"SELECT {{columns}} FROM information_schema.tables WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE())"
 _NAMED = f" AND table_name = {PLACEHOLDER}"
+_COLUMNS = """
+SELECT table_name, column_name, column_type, collation_name, is_nullable, column_key, column_default
+FROM information_schema.columns WHERE table_schema {} ORDER BY ordinal_position"""
+_INDEXES = """
+SELECT table_name, table_name, non_unique, index_name, seq_in_index, column_name, collation, 0, sub_part, 0, nullable
+FROM information_schema.statistics WHERE table_schema {} ORDER BY seq_in_index"""
+"""After the name of the table, these two have the columns of SHOW FULL COLUMNS and SHOW INDEX."""
+_JSON_COLUMNS = """
+SELECT table_name, constraint_name FROM information_schema.check_constraints
+WHERE constraint_schema {} AND level = 'Column' AND check_clause LIKE 'json_valid(%'"""
 SNAPSHOT_ENGINES = ("innodb", "rocksdb")
 TABLE_CHANGED = 1412
 QUERY_KILLED = (1028, 1317)
@@ -439,7 +453,7 @@ class Mysql(ServerDatabase):
             self._read_connection = self.connection
         # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
         self._in_transaction = True
-        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}{self._format_lock_wait(self._lock_wait)}")
         self._began_read_only = read_only
         await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
@@ -447,7 +461,11 @@ class Mysql(ServerDatabase):
         if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
             await self.execute("COMMIT" if commit else "ROLLBACK")
             self._in_transaction = False
-            await self.execute("SET wait_timeout = DEFAULT")
+            await self.execute(f"SET wait_timeout = DEFAULT{self._format_lock_wait(self._usual_lock_wait)}")
+
+    def _format_lock_wait(self, seconds: float) -> str:
+        """Return the end of a SET that changes the wait for a table's lock, but only within `avoid_lock_waits`."""
+        return f", lock_wait_timeout = {max(1, int(seconds))}" if self._lock_wait < self._usual_lock_wait else ""
 
     async def begin_snapshot(self) -> None:
         await self.execute(_READ_SETTINGS)
@@ -570,12 +588,50 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         source = self._db.quote_table(schema, name)
         try:
-            columns = {column.name: column for column in await self.describe_columns(source)}
+            columns = await self.describe_columns(source)
         except Permanent as error:
             if _get_error_number(error.__cause__) == NO_TABLE:
                 return None
             raise
         shown = await self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
+        indexes = await self._db.fetch_rows(f"SHOW INDEX FROM {source}")
+        documents = await self._list_json_columns(schema, [name])
+        return await self._build_table_schema(source, columns, shown, indexes, [column for _, column in documents])
+
+    async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
+        tables = dict[str, TableSchema]()
+        for group in split_tables(names) if len(names) > 1 else ():
+            tables |= await self._describe_keyed_tables(schema, group)
+        return {**tables, **await super().describe_tables(schema, [name for name in names if name not in tables])}
+
+    async def _describe_keyed_tables(self, schema: str | None, names: Sequence[str]) -> dict[str, TableSchema]:
+        """Leave out the tables without a primary key. Their first unique index counts, which only SHOW INDEX tells."""
+        indexes = group_rows(await self._select_for_tables(_INDEXES, schema, names))
+        keyed = [name for name in names if "PRIMARY" in _parse_indexes(indexes[name])[0]]
+        if not keyed:
+            return {}
+        sources = [self._db.quote_table(schema, name) for name in keyed]
+        selected = ", ".join(f"t{number}.*, 1 AS {END_OF_TABLE}" for number in range(len(keyed)))
+        joined = ", ".join(f"{source} AS t{number}" for number, source in enumerate(sources))
+        described = split_columns(await self._describe_result(selected, joined))
+        shown = group_rows(await self._select_for_tables(_COLUMNS, schema, keyed))
+        documents = group_rows(await self._list_json_columns(schema, keyed))
+        return {
+            name: await self._build_table_schema(
+                source, columns, shown[name], indexes[name], [column for (column,) in documents[name]]
+            )
+            for name, source, columns in zip(keyed, sources, described, strict=True)
+        }
+
+    async def _select_for_tables(self, statement: str, schema: str | None, names: Sequence[str]) -> Sequence[Row]:
+        where = f"= coalesce({PLACEHOLDER}, DATABASE()) AND table_name IN ({', '.join(PLACEHOLDER * len(names))})"
+        return await self._db.fetch_rows(statement.format(where), schema, *names)
+
+    async def _build_table_schema(
+        self, source: str, described: Sequence[Column], shown: Sequence[Row], index_rows: Sequence[Row], json: list[str]
+    ) -> TableSchema:
+        """`shown`, `index_rows`: as from SHOW FULL COLUMNS and SHOW INDEX. `json`: see `_list_json_columns`."""
+        columns = {column.name: column for column in described}
         if invisible_key := await self._list_invisible_key(shown, columns):
             listed = self._db.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
             columns = {column.name: column for column in await self._describe_result(listed, source)}
@@ -589,9 +645,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
                     nullable = msgspec.structs.replace(columns[column].field, nullable=True)
                     fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
                     columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
-        for column in columns.keys() & await self._list_json_columns(schema, name):
+        for column in columns.keys() & json:
             columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
-        indexes, prefix_indexes = _parse_indexes(await self._db.fetch_rows(f"SHOW INDEX FROM {source}"))
+        indexes, prefix_indexes = _parse_indexes(index_rows)
         primary = indexes.pop("PRIMARY", None)
         return TableSchema(
             columns=columns,
@@ -721,16 +777,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         )
         return _declare_column(column, "json", kind="json", to_json=from_json) if is_json else column
 
-    async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
-        """List the JSON columns of MariaDB, which stores them as text with a check."""
-        if not self._db.is_mariadb:
-            return []
-        statement = (
-            "SELECT constraint_name FROM information_schema.check_constraints "
-            f"WHERE constraint_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} "
-            "AND level = 'Column' AND check_clause LIKE 'json_valid(%'"
-        )
-        return [column for (column,) in await self._db.fetch_rows(statement, schema, table)]
+    async def _list_json_columns(self, schema: str | None, names: Sequence[str]) -> Sequence[Row]:
+        """List the JSON columns of MariaDB, each after its table. It stores them as text with a check."""
+        return await self._select_for_tables(_JSON_COLUMNS, schema, names) if self._db.is_mariadb else ()
 
 
 class MysqlReader(DatabaseReader[Mysql]):
@@ -860,10 +909,11 @@ class MysqlReader(DatabaseReader[Mysql]):
         return dict(map(tuple, rows))
 
     async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
-        row = f"CRC32(CONCAT_WS(',', {values}))"
-        [[count, total]] = await self._db.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
+        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
         return f"{count} {total}"
+
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
 
 
 class MysqlEditor(DatabaseEditor[Mysql]):
@@ -1225,6 +1275,11 @@ def _get_key_type(field: Any) -> str:
     if field.type_code == FieldType.DOUBLE and field.scale <= MAX_SCALE:
         return f"double {field.scale}"
     return {FieldType.FLOAT: "float", FieldType.YEAR: "year", FieldType.BIT: "bit"}.get(field.type_code, "")
+
+
+def _select_digest(columns: Sequence[Column]) -> str:
+    values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
+    return f"COUNT(*), SUM(CRC32(CONCAT_WS(',', {values})))"
 
 
 def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str, TableIndex]]:

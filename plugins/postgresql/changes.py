@@ -868,7 +868,6 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return await super().prepare_load(table)
 
     async def begin_snapshot(self, db: Postgresql, table: str) -> None:
-        await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         await db.execute(f"LOCK TABLE {db.quote_table(self.options.schema, table)} IN ACCESS SHARE MODE")
         replayed = await self._find_replayed_position() if self._origin.get("standby") else None
         snapshot = await TransactionSnapshot.read(db)

@@ -12,7 +12,7 @@ import hashlib
 import itertools
 import math
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
@@ -32,6 +32,7 @@ from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
 from plugins.reading import row_security
+from plugins.sql.catalog import END_OF_TABLE, split_columns
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
@@ -63,6 +64,7 @@ from plugins.sql.database import (
     build_lock_wait_error,
     fetch_digests,
     group_rows,
+    split_tables,
 )
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
@@ -90,8 +92,6 @@ APPLICATION_NAME = "collect-node"
 LOCK_TIMEOUT = "55P03"
 NUL = b"\\u0000"
 """The character NUL in JSON."""
-SHORT_LOCK_WAIT = 0.1
-"""Seconds. The server ends a transaction of a deadlock only after `deadlock_timeout`, which is 1 s by default."""
 SWAP_WAIT = 1.0
 SWAP_POLLS = 20
 """Seconds for which a swap waits for readers, and how often it looks at them."""
@@ -100,7 +100,6 @@ FETCH_ROWS = 200
 TEXT_OID = 25
 MAX_RESULT_COLUMNS = 1664
 """The server's limit."""
-_SEPARATOR = "_collect_end_of_table"
 _OUTPUT_SETTINGS = {
     "TimeZone": "UTC", "DateStyle": "ISO", "IntervalStyle": "iso_8601", "extra_float_digits": "3", "bytea_output": "hex"
 }  # fmt: skip
@@ -239,19 +238,6 @@ class Postgresql(ServerDatabase):
         async with self.ensure_transaction():
             await self.connection.execute(_number_placeholders(statement), *values)
 
-    @contextlib.contextmanager
-    def avoid_lock_waits(self) -> Iterator[None]:
-        usual = self._lock_wait
-        self._lock_wait = min(usual, SHORT_LOCK_WAIT)
-        try:
-            yield
-        except Retryable as error:
-            if error.code not in ("busy", "conflict"):
-                raise
-            raise Permanent(error.message, code=error.code) from error
-        finally:
-            self._lock_wait = usual
-
     @contextlib.asynccontextmanager
     async def queue_statements(self) -> AsyncIterator[None]:
         """Statements without parameters, and inserts of a few rows, wait for the next statement of another kind."""
@@ -316,21 +302,26 @@ class Postgresql(ServerDatabase):
         yield fetch
 
     async def begin_transaction(self, *, read_only: bool) -> None:
-        """Keep all settings local to the transaction, because a pooler may hand the connection to others afterwards."""
-        variables = {
+        calls = [f"set_config('{name}', '{value}', true)" for name, value in self._choose_variables().items()]
+        if self._lock_key:
+            calls.append(f"pg_try_advisory_xact_lock_shared({self._lock_key})")
+        await self._begin(f"BEGIN {'READ ONLY' if read_only else ''}; SELECT {', '.join(calls)}", read_only=read_only)
+
+    def _choose_variables(self) -> dict[str, object]:
+        """Keep all of them local to the transaction, because a pooler may hand the connection to others afterwards."""
+        return {
             **_OUTPUT_SETTINGS,
             **_INPUT_SETTINGS,
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil(self._lock_wait * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
             "application_name": f"{APPLICATION_NAME} {self._settings.url.application_name}".strip(),
+            "row_security": "on" if self._settings.allow_hidden_rows else "off",
         }
-        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in variables.items())
-        local += f"; {row_security.format_row_security(allow_hidden_rows=self._settings.allow_hidden_rows)}"
-        if self._lock_key:
-            local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
+
+    async def _begin(self, script: str, *, read_only: bool) -> None:
         async with self.guard_call():
-            await self.connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
+            await self.connection.execute(script)
             self._began_read_only = read_only
             self._in_transaction = True
 
@@ -343,8 +334,9 @@ class Postgresql(ServerDatabase):
                 await self.connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
     async def begin_snapshot(self) -> None:
-        await self.begin_transaction(read_only=True)
-        await self.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        """Send no SELECT, which would take the snapshot. The caller may first import one, or lock a table."""
+        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in self._choose_variables().items())
+        await self._begin(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}", read_only=True)
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """A statement on its own needs two more round trips; see `ensure_transaction`."""
@@ -499,7 +491,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         async with self._db.combine_statements():
             sources = [self._db.quote_table(schema, name) for name in names]
             relations = await self._db.fetch_rows(_RELATIONS, sources)
-            existing = [(names[place - 1], oid, width) for place, oid, width, _ in relations]
+            existing = [(names[place - 1], oid, width) for place, oid, width, *_ in relations]
             if not existing:
                 return {}
             # The columns come first, because the locks of that statement keep others from adding one.
@@ -509,11 +501,11 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             oids = [oid for _, oid, _ in existing]
             details = group_rows(await self._db.fetch_rows(_COLUMN_DETAILS, oids))
             indexes = group_rows(await self._db.fetch_rows(_INDEXES, oids))
-            parents = {oid for (oid,) in await self._db.fetch_rows(_PARENT_TABLES, oids)}
+        parents = {oid for _, oid, *_, is_parent in relations if is_parent}
         user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._db.settings.excludes_child_rows}
         user_rows |= {
             oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
-            for place, oid, _, clause in relations
+            for place, oid, _, clause, _ in relations
             if clause and schema == ALL_SCHEMAS
         }
         return {
@@ -531,14 +523,8 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         if sum(width + 1 for _, width in tables) > MAX_RESULT_COLUMNS:
             half = len(tables) // 2
             return await self._describe_all_columns(tables[:half]) + await self._describe_all_columns(tables[half:])
-        parts = (f'{table} AS t{n}, (SELECT 1 AS "{_SEPARATOR}") AS s{n}' for n, (table, _) in enumerate(tables))
-        described: list[list[Column]] = [[]]
-        for column in await self.describe_columns(", ".join(parts)):
-            if column.name == _SEPARATOR:
-                described.append([])
-            else:
-                described[-1].append(column)
-        return [*described[:-1]]
+        parts = (f'{table} AS t{n}, (SELECT 1 AS "{END_OF_TABLE}") AS s{n}' for n, (table, _) in enumerate(tables))
+        return split_columns(await self.describe_columns(", ".join(parts)))
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
         sources = [self._db.quote_table(schema, name) for name in names]
@@ -658,8 +644,8 @@ class PostgresqlReader(DatabaseReader[Postgresql]):
         """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
         try:
             async with self._db.transaction(read_only=True):
-                for source in sources:  # locks the tables behind views, queries and partitioned tables
-                    await self._db.fetch_rows(f"SELECT 1 FROM {source} LIMIT 0")
+                for group in split_tables(sources):  # locks the tables behind views, queries and partitioned tables
+                    await self._db.fetch_rows(" UNION ALL ".join(f"(SELECT 1 FROM {table} LIMIT 0)" for table in group))
                 return [OpenTransaction(*row) for row in await self._db.fetch_rows(_OPEN_TRANSACTIONS)]
         except Permanent as error:
             if error.code != "permission":
@@ -1073,7 +1059,9 @@ SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef
 FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
 _RELATIONS = f"""
 SELECT place, oid::int8, relnatts, (
-  SELECT max(extcondition[array_position(extconfig, pg_class.oid)]) FROM pg_extension)
+  SELECT max(extcondition[array_position(extconfig, pg_class.oid)]) FROM pg_extension), EXISTS (
+  SELECT FROM pg_inherits JOIN pg_class AS child ON child.oid = inhrelid
+  WHERE inhparent = pg_class.oid AND NOT child.relispartition)
 FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place) JOIN pg_class ON oid = to_regclass(name)"""
 _PLAIN_TABLES = f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
@@ -1088,9 +1076,6 @@ AND relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)"""
 _COLUMN_DETAILS = f"""
 SELECT attrelid::int8, attname, atttypmod, attnotnull, attndims FROM pg_attribute
 WHERE attrelid = ANY({PLACEHOLDER}::oid[]) AND attnum > 0"""
-_PARENT_TABLES = f"""
-SELECT inhparent::int8 FROM pg_inherits JOIN pg_class ON oid = inhrelid
-WHERE inhparent = ANY({PLACEHOLDER}::oid[]) AND NOT relispartition"""
 _OPERATORS = f"""
 SELECT typnamespace.nspname, typname, oprnamespace.nspname
 FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft

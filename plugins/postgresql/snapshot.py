@@ -94,7 +94,7 @@ class ImportedSnapshot(JoinedSnapshot):
     @contextlib.asynccontextmanager
     async def guard_page(self) -> AsyncIterator[None]:
         while True:
-            async with self._db.transaction(read_only=True):
+            async with self._db.transaction(read_only=True, snapshot=True):
                 if await self._import_snapshot():
                     await self._check_tables()
                     yield
@@ -104,9 +104,7 @@ class ImportedSnapshot(JoinedSnapshot):
 
     async def _import_snapshot(self) -> bool:
         try:
-            await self._db.execute(
-                f"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{self.exported[0]}'"
-            )
+            await self._db.execute(f"SET TRANSACTION SNAPSHOT '{self.exported[0]}'")
         except Permanent:
             return False
         return True

@@ -1,12 +1,26 @@
-"""Builds the `Definitions` of a database from the rows of its catalogue."""
+"""Builds the `Definitions` of a database from the rows of its catalogue, and describes many tables at once."""
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from collect_node.plugin import Field, Type
-from plugins.sql.database import Database, Row
+from plugins.sql.database import Column, Database, Row
 from plugins.tables.definitions import STANDALONE_KINDS, DatabaseObject, Definitions
 from plugins.tables.names import ALL_SCHEMAS
+
+END_OF_TABLE = "_collect_end_of_table"
+"""The column that follows those of each table, in a SELECT that describes many."""
+
+
+def split_columns(columns: Iterable[Column]) -> list[Sequence[Column]]:
+    """Cut the columns of such a SELECT into those of its tables."""
+    tables: list[list[Column]] = [[]]
+    for column in columns:
+        if column.name == END_OF_TABLE:
+            tables.append([])
+        else:
+            tables[-1].append(column)
+    return [*tables[:-1]]
 
 
 def build_definitions(rows: Iterable[Row], system: str, parse_type: Callable[[str], Type]) -> Definitions:

@@ -482,7 +482,7 @@ class Database(abc.ABC):
     async def end_transaction(self, *, commit: bool) -> None: ...
 
     async def begin_snapshot(self) -> None:
-        """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
+        """Begin a read-only transaction that sees one state of the database. A holder ends it with `close`."""
         raise NotImplementedError
 
     async def renew_snapshot(self) -> None:
@@ -498,16 +498,17 @@ class Database(abc.ABC):
         return name.lower()
 
     @contextlib.asynccontextmanager
-    async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
+    async def transaction(self, *, read_only: bool = False, snapshot: bool = False) -> AsyncIterator[None]:
         """Commit at the end of the block. An error or a cancellation rolls it back.
 
         A read-only transaction is always rolled back, because servers allow some changes even there. For example,
         PostgreSQL 15 lets it delete large objects. A block inside of another one is part of the outer transaction.
+        `snapshot`: begin a read-only one with `begin_snapshot`, which needs `exports_snapshots`.
         """
         if self._in_block:
             yield
             return
-        await self.begin_transaction(read_only=read_only)
+        await (self.begin_snapshot() if snapshot else self.begin_transaction(read_only=read_only))
         self._in_block = True
         try:
             yield
@@ -1024,6 +1025,11 @@ class DatabaseWriter(DatabaseRole[D_co]):
     def explain_refusal(self, value: Any) -> str:  # noqa: ARG002 -- for others
         """Return why no column can hold this value. Returns "" if the value can be stored."""
         return ""
+
+
+def split_tables(names: Sequence[str]) -> list[Sequence[str]]:
+    """Cut a list of tables into groups that one statement or transaction can take."""
+    return [names[start : start + MAX_GROUP_TABLES] for start in range(0, len(names), MAX_GROUP_TABLES)]
 
 
 def group_rows(rows: Iterable[Row]) -> Mapping[Any, list[Row]]:

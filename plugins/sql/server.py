@@ -11,7 +11,7 @@ import abc
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Self, cast
 
 from msgspec.structs import replace
@@ -28,6 +28,8 @@ STALL_TIMEOUT = 30
 """Seconds. With one more lock wait after it, a takeover is blocked for less than a minute."""
 MAX_LOCK_WAIT = 15
 """Seconds that a statement waits for a lock."""
+SHORT_LOCK_WAIT = 0.1
+"""Seconds. PostgreSQL ends a transaction of a deadlock only after `deadlock_timeout`, which is 1 s by default."""
 CONNECT_TIMEOUT = 30.0
 """Seconds to connect and sign in."""
 CLEANUP_TIMEOUT = 5.0
@@ -51,6 +53,7 @@ class ServerDatabase(Database):
         self._settings = settings
         self._connect_timeout = settings.url.connect_timeout or min(CONNECT_TIMEOUT, settings.timeout + TIMEOUT_GRACE)
         self._lock_wait = min(MAX_LOCK_WAIT, settings.timeout / 2)  # shorter than `timeout`, whose error is permanent
+        self._usual_lock_wait = self._lock_wait
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
         self._in_transaction = self._has_answered = False
@@ -95,6 +98,18 @@ class ServerDatabase(Database):
             self._pool = None
             if pool is not None:
                 pool.remove_user()
+
+    @contextlib.contextmanager
+    def avoid_lock_waits(self) -> Iterator[None]:
+        self._lock_wait = min(self._usual_lock_wait, SHORT_LOCK_WAIT)
+        try:
+            yield
+        except Retryable as error:
+            if error.code not in ("busy", "conflict"):
+                raise
+            raise Permanent(error.message, code=error.code) from error
+        finally:
+            self._lock_wait = self._usual_lock_wait
 
     @contextlib.asynccontextmanager
     async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:

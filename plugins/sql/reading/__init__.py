@@ -10,11 +10,12 @@
     keyless_scan     reads a relation that has no key
     key_lookup       reads the rows that have given keys, for `collect diff`
     row_filter       leaves out the rows that a range or a cursor does not select
+    incremental      plans an incremental run, with the next two
     cursor_boundary  finds the upper bound of an incremental run, and the rows at that bound
     horizon          keeps the cursor below the values that open transactions may still commit
     snapshot         takes and holds the snapshot of a full run
     batches          turns pages into batches
-    small_tables     reads many small tables whole, while their run is planned
+    small_tables     reads many tables that have few rows to collect, while their run is planned
 
 May import `plugins.sql`, but not `plugins.sql.writing` or a dialect.
 """

@@ -16,7 +16,6 @@ from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.exact_json import to_json
 from plugins.sql.database import Database, RowPage
 from plugins.sql.reading import scan
-from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
@@ -53,36 +52,37 @@ class BatchReader(msgspec.Struct, frozen=True):
                 batch = Batch(self.stream, [], position, last, schema=self.schema)
                 is_filled = encoding and _fill_encoded_rows(batch, rows, page, row_filter, encoding)
                 if not (is_filled or (context.accepts_columns and _fill_columns(batch, rows, page, row_filter))):
-                    records, rejected = rows.convert_page(page)
-                    filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
-                    batch.records = filtered.records
-                    batch.rejected = [*rejected, *filtered.rejected]
-                    batch.dropped = filtered.dropped
-                    batch.max_cursor = filtered.max_cursor
-                    batch.bytes = estimate_bytes(records)
+                    _fill_records(batch, rows, page, row_filter)
                 yield batch
                 position = last
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             yield Batch(self.stream, [], None, None, schema=self.schema)
 
-    async def read_small_table(self, context: CollectContext) -> Batch | None:
-        """Read all rows as one batch. None: one is invalid, or they are many; see `KeysetScan.read_all_rows`."""
-        create_scan = SnapshotScan if self.relation.keyless else KeysetScan
-        rows = create_scan(self.db, self.relation, self.relation.order)
+    async def read_small_shard(self, context: CollectContext) -> Batch | None:
+        """Read a shard without bounds as one batch. None: a row is invalid, or see `KeysetScan.read_all_rows`."""
+        rows, _, row_filter = prepare_scan(self.db, self.relation, context)
         rows.guard_page = self.guard_page or rows.guard_page
         if (page := await rows.read_all_rows()) is None:
             return None
         batch = Batch(self.stream, [], None, "end" if page.rows else None, schema=self.schema)
         encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
-        if page.rows and encoding and _fill_encoded_rows(batch, rows, page, None, encoding):
+        if page.rows and encoding and _fill_encoded_rows(batch, rows, page, row_filter, encoding):
             return batch
         # A sink with an encoding is PostgreSQL. It inserts records of many tables in one round trip, but not columns.
-        if context.accepts_columns and not context.accepts_encoding and _fill_columns(batch, rows, page, None):
+        if context.accepts_columns and not context.accepts_encoding and _fill_columns(batch, rows, page, row_filter):
             return batch
-        records, rejected = rows.convert_page(page)
-        batch.records = records
-        batch.bytes = estimate_bytes(records)
-        return None if rejected else batch
+        _fill_records(batch, rows, page, row_filter)
+        return None if batch.rejected else batch
+
+
+def _fill_records(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> None:
+    records, rejected = rows.convert_page(page)
+    filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
+    batch.records = filtered.records
+    batch.rejected = [*rejected, *filtered.rejected]
+    batch.dropped = filtered.dropped
+    batch.max_cursor = filtered.max_cursor
+    batch.bytes = estimate_bytes(records)
 
 
 def _fill_encoded_rows(

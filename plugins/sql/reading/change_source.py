@@ -247,7 +247,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
     async def _read_snapshot(
         self, table: str, described: Relation, context: CollectContext
     ) -> AsyncGenerator[TablePage, None]:
-        async with self.borrow_connection() as db, db.transaction(read_only=True):
+        async with self.borrow_connection() as db, db.transaction(read_only=True, snapshot=db.exports_snapshots):
             await self.begin_snapshot(db, table)
             rows = SnapshotScan(db, described, described.order)
             async with contextlib.aclosing(rows.read_slices(None, None, context.batch_records)) as slices:

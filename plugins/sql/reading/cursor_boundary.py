@@ -32,26 +32,41 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
     """Return the highest usable value of the cursor field, or None. Times from `max_time` on are not usable."""
     column = relation.get_column(since.field)
     if is_natively_ordered(column):
-        timed = column.kind in TIME_KINDS
-        usable = build_comparison(db, column, "<", max_time) if timed else where_not_null(column)
-        key = replace(db.reader.build_sort_key(column), select=column.select, decode=column.to_json)
-        value = await KeysetScan(db, relation, [key], [usable]).find_edge_position(last=True)
-        if value is None or (timed and not is_usable_time(value, max_time)):
-            return None
-        if ordering.get_domain(value) in (None, ordering.STRING):
-            is_number = str(value).lower().lstrip("-") in ("nan", "inf", "infinity")
-            shown = repr(value) if is_number else "text"  # the task may hide the column
-            raise Permanent(
-                f"{relation.name}: the highest value of {column.name!r} is {shown}, which cannot be a cursor; "
-                "correct these rows, or leave them out with a query",
-                code="field",
-            )
-        return value
+        return (await find_native_maxima(db, [(relation, column)], max_time))[0]
     row_filter = _make_filter(request, max_time, None)
     tracker = ordering.MaxValue()
     async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
         tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect_row(value) is not None)
     return tracker.to_cursor(text=ordering.is_text_cursor(since.value))
+
+
+async def find_native_maxima(db: Database, cursors: Sequence[tuple[Relation, Column]], max_time: str) -> list[Any]:
+    """Do what `find_max_value` does for many tables in one statement. The database must order their columns."""
+    selects = []
+    values = list[Any]()
+    for relation, column in cursors:
+        usable = build_comparison(db, column, "<", max_time) if column.kind in TIME_KINDS else where_not_null(column)
+        order = Keyset(db, [db.reader.build_sort_key(column)]).build_order_by(reverse=True)
+        selects.append(f"(SELECT {column.select} FROM {relation.source} WHERE {usable.text} ORDER BY {order} LIMIT 1)")  # noqa: S608 -- quoted
+        values += usable.values
+    async with db.transaction(read_only=True):
+        [row] = await db.fetch_rows(f"SELECT {', '.join(selects)}", *values)
+    return [_decode_maximum(*cursor, value, max_time) for cursor, value in zip(cursors, row, strict=True)]
+
+
+def _decode_maximum(relation: Relation, column: Column, value: Any, max_time: str) -> Any:
+    value = value if value is None or column.to_json is None else column.to_json(value)
+    if value is None or (column.kind in TIME_KINDS and not is_usable_time(value, max_time)):
+        return None
+    if ordering.get_domain(value) in (None, ordering.STRING):
+        is_number = str(value).lower().lstrip("-") in ("nan", "inf", "infinity")
+        shown = repr(value) if is_number else "text"  # the task may hide the column
+        raise Permanent(
+            f"{relation.name}: the highest value of {column.name!r} is {shown}, which cannot be a cursor; "
+            "correct these rows, or leave them out with a query",
+            code="field",
+        )
+    return value
 
 
 async def find_boundary_rows(

@@ -42,32 +42,56 @@ class Horizon(NamedTuple):
     pending: PendingBound | None
 
 
-async def find_horizon(
-    db: Database, sources: Sequence[str], bound: Any, pending: PendingBound | None
-) -> Horizon | None:
-    """Return the horizon, or None if no open transaction can commit a value below `bound`.
+class OpenWriters:
+    """The open transactions that may still commit rows below the bounds of one or more streams."""
 
-    Args:
-        db: The connection. `bound` must have been read before this call.
-        sources: The SQL after FROM of each relation that the run reads.
-        bound: The highest cursor value in these relations.
-        pending: What an earlier run has noted.
+    def __init__(self, db: Database, sources: Sequence[str]) -> None:
+        """`sources`: the SQL after FROM of each relation that the streams read."""
+        self._db = db
+        self._sources = sources
+        self._blocking: list[OpenTransaction] = []
+        self._hidden: str | None = None
 
-    """
+    async def wait(self, bounds: Sequence[Any]) -> None:
+        """Wait a moment for them to end. `bounds`: the highest cursor values, which were read before this call."""
+        times = {_to_time(bound) for bound in bounds if bound is not None}
+        blocking = [
+            transaction
+            for transaction in (await self._db.reader.find_open_transactions(self._sources) if times else ())
+            if any(_may_commit_below_time(transaction, time) for time in times)
+        ]
+        for pause in POLL_DELAYS:
+            if blocking:
+                await asyncio.sleep(pause)
+                still_open = {other.id for other in await self._db.reader.find_open_transactions(self._sources)}
+                blocking = [transaction for transaction in blocking if transaction.id in still_open]
+        self._blocking = blocking
+
+    async def explain_hidden_transactions(self) -> str:
+        if self._hidden is None:
+            self._hidden = await self._db.reader.explain_hidden_transactions()
+        return self._hidden
+
+    async def find_horizon(self, sources: Sequence[str], bound: Any, pending: PendingBound | None) -> Horizon | None:
+        """Return the horizon of one stream after `wait`, or None if no transaction can commit a value below `bound`.
+
+        `pending`: what an earlier run has noted.
+        """
+        blocking = self._blocking
+        if sources != self._sources and any(transaction.writes for transaction in blocking):  # perhaps other tables
+            ids = {transaction.id for transaction in blocking}
+            blocking = [other for other in await self._db.reader.find_open_transactions(sources) if other.id in ids]
+        blocking = [transaction for transaction in blocking if _may_commit_below_time(transaction, _to_time(bound))]
+        return _compute_horizon(blocking, bound, pending) if blocking else None
+
+
+def _to_time(bound: Any) -> int | None:
     key = ordering.to_sort_key(bound)
-    time = key[1] if key is not None and key[0] == ordering.INSTANT else None
-    blocking = [
-        transaction
-        for transaction in await db.reader.find_open_transactions(sources)
-        if _may_commit_below_time(transaction, time)
-    ]
-    for pause in POLL_DELAYS:
-        if blocking:
-            await asyncio.sleep(pause)
-            still_open = {transaction.id for transaction in await db.reader.find_open_transactions(sources)}
-            blocking = [transaction for transaction in blocking if transaction.id in still_open]
-    if not blocking:
-        return None
+    return key[1] if key is not None and key[0] == ordering.INSTANT else None
+
+
+def _compute_horizon(blocking: Sequence[OpenTransaction], bound: Any, pending: PendingBound | None) -> Horizon:
+    time = _to_time(bound)
     processes = [transaction.process for transaction in blocking if transaction.process]
     starts = [_estimate_transaction_start(transaction, time) for transaction in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times

@@ -17,7 +17,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
     `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
     `keyless`: nothing orders the rows, and `order` is a digest of their values. `typed`: see `read_exactly`.
-    `table`: None for a query.
+    `table`: None for a query. `has_user_rows`: see `TableSchema.user_rows`.
     """
 
     name: str
@@ -32,10 +32,15 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     keyless: bool = False
     typed: bool = False
     table: TableName | None = None
+    has_user_rows: bool = False
 
     @property
     def schema(self) -> Schema:
         return Schema(tuple(column.field for column in self.columns.values()), self.primary_key)
+
+    @property
+    def unique_keys(self) -> list[tuple[str, ...]]:
+        return [index.columns for index in self.indexes if index.unique and self.primary_key]
 
     @property
     def is_ordered_by_primary_key(self) -> bool:
@@ -148,6 +153,7 @@ def build_relation(
         unique=unique,
         table=(schema, name),
         indexes=described.indexes,
+        has_user_rows=bool(described.user_rows),
         primary_key=() if described.inherited and children else find_primary_key(described),
     )
     relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])

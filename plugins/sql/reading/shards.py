@@ -96,7 +96,13 @@ def _choose_order(relation: Relation, column: Column) -> Literal["key", "field"]
 
 
 async def plan_incremental_shards(
-    db: Database, relation: Relation, request: CollectRequest, bound: UpperBound, last_state: BoundaryState
+    db: Database,
+    relation: Relation,
+    request: CollectRequest,
+    bound: UpperBound,
+    last_state: BoundaryState,
+    *,
+    splits: bool,
 ) -> tuple[list[ShardPlan], BoundaryPlan]:
     """Return the shards of an incremental run. Their keys hold only flags. `last_state`: that of the previous run."""
     since = request.since
@@ -120,11 +126,12 @@ async def plan_incremental_shards(
         recheck=boundary.end != boundary.state.value,
     )
     if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
-        cuts = itertools.pairwise(await _find_split_points(db, relation, request))
+        cuts = itertools.pairwise(await _find_split_points(db, relation, request) if splits else [None, None])
         spans = [(start, replace(span, to=end)) for start, end in cuts]
     else:
         spans = [(None, replace(span, by="field"))]
-        if not span.null_cursors_apart and await has_row(db, relation, where_null_cursor(db, column, span.max_time)):
+        may_be_unusable = (column.nullable or column.kind in TIME_KINDS) and not span.null_cursors_apart
+        if may_be_unusable and await has_row(db, relation, where_null_cursor(db, column, span.max_time)):
             spans.append((None, replace(span, by="odd")))
     plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
     for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`

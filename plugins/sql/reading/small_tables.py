@@ -1,7 +1,10 @@
-"""Reads many small tables whole, while their run is planned. See `plugins.capabilities.ReadsSmallStreams`.
+"""Reads many tables that have few rows to collect, while their run is planned. See `ReadsSmallStreams`.
 
-Each table takes one statement, and comes from the snapshot of the run. PostgreSQL reads a group of tables in one
-transaction. A table is left out if it has more than one page of rows, if it is locked, or if anything about it needs a
+A group of tables shares the statements that read the catalogue, the highest cursor values and the open transactions.
+Most tables then take one more statement. Those that are copied in full come from the snapshot of the run. Incremental
+ones must not, because their upper bounds are newer than that snapshot.
+
+A table is left out if it has more than one page of rows to collect, if it is locked, or if anything about it needs a
 closer look. It is then planned and read by shards, which report any error.
 """
 # ruff: noqa: S608 -- identifiers are quoted
@@ -10,20 +13,27 @@ import contextlib
 import dataclasses
 import functools
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, Permanent, PluginContext, Retryable, Schema, ShardPlan
+from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Retryable, ShardPlan, ordering
 from plugins.capabilities import SmallStream
-from plugins.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot
-from plugins.sql.database import MAX_GROUP_TABLES, Database, TableSchema
+from plugins.reading.boundary import find_future_limit
+from plugins.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot, wants_snapshot
+from plugins.sql.database import Database, TableSchema, split_tables
 from plugins.sql.reading.batches import BatchReader
+from plugins.sql.reading.cursor_boundary import find_max_value, find_native_maxima
+from plugins.sql.reading.horizon import OpenWriters
+from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
+from plugins.sql.reading.row_filter import is_natively_ordered
 from plugins.sql.reading.scan import PAGE_ROWS
+from plugins.sql.reading.shards import IRREGULAR, has_irregular_key, is_too_small_to_shard
 from plugins.sql.reading.snapshot import SnapshotPlanner, attach_snapshot, get_holders, pick_version
+from plugins.sql.server import ServerDatabase
 
 T = TypeVar("T")
 
@@ -31,12 +41,9 @@ MAX_TABLE_BYTES = 1 << 20
 """A table that the server estimates to be larger is not tried. Its rows cost more than its statements."""
 MAX_GROUP_BYTES = 4 << 20
 """A group ends after the table with which its records reach this size."""
+MAX_SCANNED_ROWS = 100_000
+"""A larger table is searched for new rows only if its cursor has an index. Otherwise shards share the scan."""
 SHARD_KEY = "0000"
-
-
-def choose_small_tables(names: Iterable[str], rows: Mapping[str, int | None], sizes: Mapping[str, int]) -> list[str]:
-    """Leave out the tables that are large according to the server's estimates of their `rows` and bytes."""
-    return [name for name in names if sizes.get(name, 0) <= MAX_TABLE_BYTES and (rows.get(name) or 0) < PAGE_ROWS]
 
 
 async def describe_tables(db: Database, schema: str | None, names: Sequence[str]) -> dict[str, TableSchema]:
@@ -48,8 +55,8 @@ async def describe_tables(db: Database, schema: str | None, names: Sequence[str]
 
     tables = dict[str, TableSchema]()
     with contextlib.suppress(Retryable):  # each table meets it again
-        for start in range(0, len(names), MAX_GROUP_TABLES):
-            tables |= await _skip_faulty_tables(describe_group, names[start : start + MAX_GROUP_TABLES])
+        for group in split_tables(names):
+            tables |= await _skip_faulty_tables(describe_group, group)
     return tables
 
 
@@ -66,19 +73,35 @@ async def _skip_faulty_tables(
         return await _skip_faulty_tables(call, names[:half]) | await _skip_faulty_tables(call, names[half:])
 
 
-class _ProbedTable(NamedTuple):
+@dataclasses.dataclass
+class _Table:
+    """A table that is about to be read. `planner`: None in a full run. `changed`: see `SmallStream`."""
+
     relation: Relation
-    probed: Schema
+    context: CollectContext
+    planner: IncrementalPlanner | None
+    changed: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
+    shards: Sequence[ShardPlan] = (ShardPlan(key=""),)
+    is_irregular: bool = False
+    highest_cursor: Any = None
+
+    def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        self.changed[field, reason] += count
+
+    def order_rows(self, flags: str = "") -> Relation:
+        return self.relation.adapt_order(irregular=self.is_irregular or IRREGULAR in flags, index_order=True)
 
 
 @dataclasses.dataclass
 class SmallTableReader:
-    """`contexts`: by the name of the table. `planner`: None if the run takes no snapshot."""
+    """The reader of a run's small tables. All mappings are by their names. `rows`, `sizes`: the server's estimates."""
 
     plugin: PluginContext
     db: Database
     contexts: Mapping[str, CollectContext]
-    planner: SnapshotPlanner | None
+    planner: SnapshotPlanner
+    rows: Mapping[str, int | None]
+    sizes: Mapping[str, int]
 
     def __post_init__(self) -> None:
         self._schema: str | None = self.plugin.options.schema
@@ -88,37 +111,111 @@ class SmallTableReader:
 
     async def read_groups(self) -> AsyncGenerator[dict[str, SmallStream], None]:
         """Yield the small tables, some at a time. No transaction is open in between. Raises Retryable."""
-        names = [*self.contexts]
-        for start in range(0, len(names), MAX_GROUP_TABLES):
-            tables = await self._prepare_tables(names[start : start + MAX_GROUP_TABLES])
+        names = [name for name in self.contexts if self._is_small(name) or self._has_cursor(name)]
+        for group in split_tables(names):
+            tables = await self._prepare_tables(group)
             self._untried = dict.fromkeys(tables)
             while self._untried:
-                self._bytes = 0
-                if streams := await _skip_faulty_tables(functools.partial(self._read_tables, tables), [*self._untried]):
+                if streams := await self._read_group(tables):
                     yield streams
 
-    async def _prepare_tables(self, names: Sequence[str]) -> dict[str, _ProbedTable]:
+    def _is_small(self, name: str) -> bool:
+        return self.sizes.get(name, 0) <= MAX_TABLE_BYTES and (self.rows.get(name) or 0) < PAGE_ROWS
+
+    def _has_cursor(self, name: str) -> bool:
+        since = self.contexts[name].request.since
+        return since is not None and since.value is not None
+
+    async def _prepare_tables(self, names: Sequence[str]) -> dict[str, _Table]:
         """Describe the tables after the snapshot was taken, as a shard does, so that no column of it is missed."""
-        if self.planner is not None:
-            for name in names:
+        for name in names:
+            if wants_snapshot(self.plugin, self.contexts[name].request):
                 self._snapshots[name] = await self.planner.choose_snapshot((self._schema, name))
         tables = {}
         for name, described in (await describe_tables(self.db, self._schema, names)).items():
             with contextlib.suppress(Permanent):
                 key = self.plugin.options.key_columns
-                table = build_relation(self.db, (self._schema, name), described, key, children=False)
-                if await has_null_key(self.db, table.source, table.columns, table.primary_key):
-                    table = replace(table, primary_key=())
-                if table.columns:
-                    tables[name] = _ProbedTable(table, await probe_fields(self.db, table))
-        return tables
+                relation = build_relation(self.db, (self._schema, name), described, key, children=False)
+                if relation.columns and await self._is_worth_trying(relation):
+                    tables[name] = await self._probe_table(relation, self.contexts[name])
+        incremental = [name for name, table in tables.items() if table.planner]
+        planned = await _skip_faulty_tables(functools.partial(self._plan_new_rows, tables), incremental)
+        return {name: tables[name] for name in names if name in planned or (name in tables and name not in incremental)}
 
-    async def _read_tables(self, tables: Mapping[str, _ProbedTable], names: Sequence[str]) -> dict[str, SmallStream]:
+    async def _is_worth_trying(self, relation: Relation) -> bool:
+        if not self.db.typed:  # SQLite has no estimates, and probing reads all rows
+            return await is_too_small_to_shard(self.db, relation)
+        since = self.contexts[relation.name].request.since
+        if since is None or self._is_small(relation.name):
+            return True
+        cursor = relation.get_column(since.field)
+        is_quick = relation.has_index_on(cursor) or (self.rows.get(relation.name) or 0) <= MAX_SCANNED_ROWS
+        return is_quick and is_natively_ordered(cursor)
+
+    async def _probe_table(self, relation: Relation, context: CollectContext) -> _Table:
+        if await has_null_key(self.db, relation.source, relation.columns, relation.primary_key):
+            relation = replace(relation, primary_key=())
+        since = context.request.since
+        table = _Table(
+            relation, context, since and IncrementalPlanner(self.plugin, self.db, context.request, since, {})
+        )
+        probed = await (table.planner.probe_fields(relation) if table.planner else probe_fields(self.db, relation))
+        typed = context.accepts_columns
+        table.relation = relation.read_exactly(self.db, probed, table.count_changed_values, typed=typed)
+        table.is_irregular = since is not None and await has_irregular_key(self.db, relation)
+        return table
+
+    async def _plan_new_rows(self, tables: Mapping[str, _Table], names: Sequence[str]) -> Mapping[str, object]:
+        """Choose the shards of incremental tables."""
+        planners = {name: planner for name in names if (planner := tables[name].planner)}
+        max_time = find_future_limit(self.plugin.clock())
+        writers = OpenWriters(self.db, [tables[name].relation.source for name in names])
+        bounds = {}
+        with self.db.avoid_lock_waits():
+            highest = await self._find_highest_cursors(tables, planners, max_time)
+            await writers.wait([planner.keep_overlap(highest[name]) for name, planner in planners.items()])
+            for name, planner in planners.items():
+                tables[name].highest_cursor = highest[name]
+                bounds[name] = await planner.choose_bound(
+                    [tables[name].relation.source], highest[name], max_time, writers
+                )
+            async with self.db.combine_statements():
+                for name, planner in planners.items():
+                    tables[name].shards = await planner.plan_shards(
+                        tables[name].order_rows(), bounds[name], splits=False
+                    )
+        return planners
+
+    async def _find_highest_cursors(
+        self, tables: Mapping[str, _Table], planners: Mapping[str, IncrementalPlanner], max_time: str
+    ) -> dict[str, Any]:
+        highest = {}
+        native = {}
+        for name, planner in planners.items():
+            relation = tables[name].order_rows()
+            if is_natively_ordered(column := relation.get_column(planner.since.field)):
+                native[name] = (relation, column)
+            else:
+                highest[name] = await find_max_value(self.db, relation, planner.request, planner.since, max_time)
+        if native:
+            highest |= zip(native, await find_native_maxima(self.db, [*native.values()], max_time), strict=True)
+        return highest
+
+    async def _read_group(self, tables: Mapping[str, _Table]) -> dict[str, SmallStream]:
+        """Read the next tables until the group is full. Those with a snapshot have their own transaction."""
+        self._bytes = 0
+        streams = dict[str, SmallStream]()
+        while self._untried and self._bytes < MAX_GROUP_BYTES:
+            names = [name for name in self._untried if name in self._snapshots] or [*self._untried]
+            streams |= await _skip_faulty_tables(functools.partial(self._read_tables, tables), names)
+        return {name: streams[name] for name in tables if name in streams}
+
+    async def _read_tables(self, tables: Mapping[str, _Table], names: Sequence[str]) -> dict[str, SmallStream]:
         """Read tables until the group is full. The others stay for the next group."""
         if len(names) == 1:
             self._untried.pop(names[0], None)  # even if it fails
         streams = {}
-        async with self._join_snapshot({name: tables[name].relation for name in names}):
+        async with self._share_transaction({name: tables[name].relation for name in names}):
             for name in names:
                 self._untried.pop(name, None)
                 if (stream := await self._read_table(name, tables[name])) is None:
@@ -131,34 +228,46 @@ class SmallTableReader:
         return {name: stream for name, stream in streams.items() if name not in changed}
 
     @contextlib.asynccontextmanager
-    async def _join_snapshot(self, tables: Mapping[str, Relation]) -> AsyncGenerator[None, None]:
-        """Run the block in one transaction that has the snapshot, if the database can import it."""
+    async def _share_transaction(self, tables: Mapping[str, Relation]) -> AsyncGenerator[None, None]:
+        """On a server, run the block in one transaction. It has the snapshot of the tables if it can import that."""
         snapshot_id = max(self._snapshots.get(name, ShardSnapshot()).id for name in tables)
-        if not (snapshot_id and self.db.exports_snapshots):
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self.db.avoid_lock_waits())
+            if snapshot_id and self.db.exports_snapshots:
+                union = " UNION ALL ".join(f"SELECT 1 FROM {table.source}" for table in tables.values())
+                joined = await self.db.reader.join_snapshot(snapshot_id, f"({union}) AS tables")
+                await stack.enter_async_context(joined.guard_page())
+            elif not snapshot_id and isinstance(self.db, ServerDatabase):
+                await stack.enter_async_context(self.db.transaction(read_only=True))
             yield
-            return
-        union = " UNION ALL ".join(f"SELECT 1 FROM {table.source}" for table in tables.values())
-        with self.db.avoid_lock_waits():
-            async with (await self.db.reader.join_snapshot(snapshot_id, f"({union}) AS tables")).guard_page():
-                yield
 
-    async def _read_table(self, name: str, table: _ProbedTable) -> SmallStream | None:
-        """Return None if the table is too large, or if a row cannot be read."""
-        changed = Counter[tuple[str, str]]()
-
-        def count_changed_values(field: str, reason: str, count: int) -> None:
-            changed[field, reason] += count
-
-        typed = self.contexts[name].accepts_columns
-        relation = table.relation.read_exactly(self.db, table.probed, count_changed_values, typed=typed)
-        reader = BatchReader(self.db, relation.adapt_order(irregular=False, index_order=True), name, relation.schema)
-        shard = ShardPlan(key=SHARD_KEY)
-        if (snapshot := self._snapshots.get(name)) is not None:
-            (shard,) = assign_snapshot(self.plugin, [shard], snapshot)
-            if snapshot.id and not self.db.exports_snapshots:
+    async def _read_table(self, name: str, table: _Table) -> SmallStream | None:
+        """Return None if the table has too many rows to collect, or if one cannot be read."""
+        table.changed.clear()
+        snapshot = self._snapshots.get(name)
+        context = table.context
+        if len(table.shards) > 1:  # only records can be joined
+            context = replace(context, accepts_columns=False, accepts_encoding="")
+        batches = []
+        for shard in table.shards:
+            reader = BatchReader(self.db, table.order_rows(shard.key), name, table.relation.schema)
+            if snapshot and snapshot.id and not self.db.exports_snapshots:
                 reader = await attach_snapshot(self.plugin, reader, snapshot, get_holders(self.plugin).get(snapshot.id))
-        batch = await reader.read_small_table(self.contexts[name])
-        return None if batch is None else SmallStream(shard, batch, changed)
+            if (batch := await reader.read_small_shard(replace(context, shard=shard))) is None:
+                return None
+            batches.append(batch)
+        whole = ShardPlan(key=SHARD_KEY)
+        return SmallStream(
+            assign_snapshot(self.plugin, [whole], snapshot)[0] if snapshot else whole,
+            _join_batches(batches, table.planner.since.field, table.highest_cursor)
+            if table.planner and batches[1:]
+            else batches[0],
+            table.changed,
+            source_state=table.planner.source_state if table.planner else {},
+            highest_cursor=table.highest_cursor,
+            planned_columns=[*table.relation.columns],
+            unique_keys=table.relation.unique_keys,
+        )
 
     async def _find_changed_tables(self, names: Sequence[str]) -> set[str]:
         """Find the tables that have no snapshot, unless they are certain to be as they were when the run began."""
@@ -169,3 +278,18 @@ class SmallTableReader:
             for name, snapshot in exposed.items()
             if not snapshot.version or snapshot.version != pick_version(versions, (self._schema, name))
         }
+
+
+def _join_batches(batches: Sequence[Batch], field: str, highest: Any) -> Batch:
+    """Join the records of incremental shards, so that they move the cursor as they would one by one."""
+    records = [record for batch in batches for record in batch.records]
+    size = sum(batch.bytes for batch in batches)
+    joined = replace(batches[0], records=records, end="end" if records else None, bytes=size, max_cursor=None)
+    if any(batch.records and batch.max_cursor is not None for batch in batches):
+        maximum = ordering.MaxValue()
+        for batch in batches:
+            values = (record[field] for record in batch.records) if batch.max_cursor is None else [batch.max_cursor]
+            maximum = maximum.include_values(values)
+        value = maximum.text if ordering.is_text_cursor(highest) else maximum.best
+        joined.max_cursor = "" if value is None else value
+    return joined

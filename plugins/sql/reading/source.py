@@ -31,7 +31,6 @@ from collect_node.plugin import (
     ReadsByKey,
     Schema,
     ShardPlan,
-    Since,
     Source,
     Stream,
     ordering,
@@ -39,7 +38,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.capabilities import ListsColumns, OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
-from plugins.reading.boundary import BoundaryState, find_future_limit
+from plugins.reading.boundary import find_future_limit
 from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.catalog import read_selected_definitions
@@ -48,9 +47,10 @@ from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, Table
 from plugins.sql.reading import relation, small_tables
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value
-from plugins.sql.reading.horizon import PendingBound, find_horizon
+from plugins.sql.reading.horizon import OpenWriters
+from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
-from plugins.sql.reading.probing import probe_fields, sample_fields
+from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
 from plugins.sql.reading.shards import (
@@ -59,7 +59,6 @@ from plugins.sql.reading.shards import (
     NULL_KEY,
     UpperBound,
     has_irregular_key,
-    plan_incremental_shards,
     plan_shards,
 )
 from plugins.sql.reading.side_effects import require_harmless_query
@@ -67,12 +66,6 @@ from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, rea
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS, matches_name
 
-PENDING_BOUND_KEY = ""
-"""The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
-MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
-"""Cursors below any value that an open transaction may write."""
-PROBED_FIELDS_KEY = "fields of {}"
-"""The key of the source state that holds what `probe_fields` has found in a table."""
 _SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
 
@@ -273,36 +266,38 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         self, contexts: Mapping[str, CollectContext]
     ) -> AsyncGenerator[dict[str, SmallStream], None]:
         """Read nothing if the run requires a snapshot: no table may then be published before all have been read."""
-        if self.options.snapshot == "require":
+        is_full = [wants_snapshot(self.context, context.request) for context in contexts.values()]
+        if self.options.snapshot == "require" and any(is_full):
             return
         db = await self._ensure_connected()
-        if wants_snapshot(self.context, next(iter(contexts.values())).request):
-            self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
+        self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
         async with db.combine_statements():
             rows = await self._list_tables()
-            names = small_tables.choose_small_tables(
-                contexts, rows, await db.catalog.measure_tables(self.options.schema)
-            )
+            sizes = await db.catalog.measure_tables(self.options.schema)
         partial = self._survey.user_rows if self._survey else {}
-        chosen = {name: contexts[name] for name in names if name not in partial}
-        async for group in small_tables.SmallTableReader(self.context, db, chosen, self._snapshots).read_groups():
+        chosen = {name: context for name, context in contexts.items() if name not in partial}
+        reader = small_tables.SmallTableReader(self.context, db, chosen, self._snapshots, rows, sizes)
+        async for group in reader.read_groups():
             yield group
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         relations = await self._describe_relations(request.stream)
         combined = self._combines_tables(request)
+        db = await self._ensure_connected()
+        planner = request.since and IncrementalPlanner(self.context, db, request, request.since, self.source_state)
         if combined:
             _check_multi_table_request(relations, request)
+        elif planner:
+            self.schema = await planner.probe_fields(relations[0])
         else:
-            self.schema = await self._probe_fields(relations[0], request)
+            self.schema = await probe_fields(db, relations[0], is_final=request.mode == "full")
         self.planned_columns = [
             f"{table.name}.{column.name}" if combined else column.name
             for table in relations
             for column in table.columns.values()
         ]
         relations = [await self._choose_values(table, self.schema) for table in relations]
-        db = await self._ensure_connected()
-        bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
+        bound = planner and await self._find_upper_bound(relations, planner)
         plans: list[ShardPlan] = []
         for table in relations:
             irregular = await has_irregular_key(db, table)
@@ -312,72 +307,42 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
             columns = hash_columns([*table.columns]) if request.mode == "full" else ""
             label = f"-{_make_table_label(table.name)}" if combined else ""
-            for plan in await self._plan_relation(adapted, request, bound, len(relations)):
+            if planner and bound:
+                shards: Sequence[ShardPlan] = await planner.plan_shards(adapted, bound)
+            else:
+                shards = await self._plan_relation(adapted, request, len(relations))
+            for plan in shards:
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{flags}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
         return plans
 
-    async def _plan_relation(
-        self, table: Relation, request: CollectRequest, bound: UpperBound | None, tables: int
-    ) -> Sequence[ShardPlan]:
+    async def _plan_relation(self, table: Relation, request: CollectRequest, tables: int) -> Sequence[ShardPlan]:
         db = await self._ensure_connected()
         if wants_snapshot(self.context, request):
             self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
             return await self._snapshots.plan_table(table, request, max(tables, request.hints["full_streams"]))
-        if bound is None or request.since is None:
-            return await plan_shards(db, table, request)
-        last = msgspec.convert(request.source_state.get(table.name, ()), BoundaryState)
-        plans, boundary = await plan_incremental_shards(db, table, request, bound, last)
-        if boundary.state != last:
-            self.source_state[table.name] = msgspec.to_builtins(boundary.state)
-        if loss := boundary.describe_loss(table.name, request.since.field):
-            await self.context.alert(loss, critical=True)
-        return plans
+        return await plan_shards(db, table, request)
 
-    async def _find_upper_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
+    async def _find_upper_bound(self, relations: list[Relation], planner: IncrementalPlanner) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
         db = await self._ensure_connected()
         max_time = find_future_limit(self.context.clock())
         values = []
         for table in relations:
-            paged = not is_natively_ordered(table.get_column(since.field))  # then the search pages by the key
+            paged = not is_natively_ordered(table.get_column(planner.since.field))  # the search then pages by the key
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
-            values.append(await find_max_value(db, adapted, request, since, max_time))
-        top = functools.reduce(ordering.pick_higher, values)
-        self.highest_cursor = top
-        if top is None:
-            return UpperBound(since.value, max_time)
-        if since.lag:  # the overlap stays at the cursor if the newest rows were deleted
-            top = ordering.pick_higher(top, since.value)
-        elif since.value is None and (reason := await db.reader.explain_hidden_transactions()):
-            self.context.warn(
-                f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
-                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
-            )
-        pending = msgspec.convert(request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
-        horizon = await find_horizon(db, [table.source for table in relations], top, pending)
-        if (still_pending := horizon and horizon.pending) != pending:
-            self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
-        if horizon is None:
-            return UpperBound(top, max_time)
-        safe = ordering.pick_higher(since.value, horizon.value)
-        if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
-            safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
-            if safe is not None:
-                return UpperBound(top, max_time, horizon=safe)
-        if safe == since.value and ordering.build_cursor_filter(safe)(top):
-            await self.context.alert(
-                f"{db.label}: new rows are not collected until open transactions end (process ids: "
-                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
-                recurring=True,
-            )
-        return UpperBound(safe, max_time)
+            values.append(await find_max_value(db, adapted, planner.request, planner.since, max_time))
+        self.highest_cursor = functools.reduce(ordering.pick_higher, values)
+        sources = [table.source for table in relations]
+        writers = OpenWriters(db, sources)
+        await writers.wait([planner.keep_overlap(self.highest_cursor)])
+        return await planner.choose_bound(sources, self.highest_cursor, max_time, writers)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context)
         require_planned_columns(context.shard, table.name, [*table.columns])
-        self.unique_keys = [index.columns for index in table.indexes if index.unique and table.primary_key]
+        self.unique_keys = table.unique_keys
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         table = msgspec.structs.replace(table, primary_key=()) if NULL_KEY in flags else table
         db = await self._ensure_connected()
@@ -421,25 +386,6 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             await self._ensure_connected(), probed, self.context.count_changed_values, typed=typed
         )
 
-    async def _probe_fields(self, table: Relation, request: CollectRequest) -> Schema:
-        """Probe the table, unless an earlier incremental run has. A search of all rows in each run would be slow."""
-        key = PROBED_FIELDS_KEY.format(table.name)
-        db = await self._ensure_connected()
-        if request.since is None:
-            return await probe_fields(db, table, is_final=request.mode == "full")
-        if request.since.value is not None:
-            known = msgspec.convert(request.source_state.get(key, {}), Schema).index_fields()
-            columns = table.columns.values()
-            fields = (await sample_fields(db, table)).index_fields()
-            fields |= {
-                column.name: known[column.name] for column in columns if column.inferred and column.name in known
-            }
-            fallbacks = (column.fallback[1] for column in columns if column.fallback and column.name in known)
-            return Schema((*fields.values(), *fallbacks))
-        if (probed := await probe_fields(db, table, is_final=False)).fields:
-            self.source_state[key] = msgspec.to_builtins(probed)
-        return probed
-
     async def shutdown(self) -> None:
         if self._db is not None:
             await self._db.close()
@@ -470,7 +416,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
     async def _describe_schema_table(self, db: Database, name: str) -> Relation:
         """Describe a table without the rows of its child tables, which are collected on their own."""
         table = await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
-        if self.options.schema != ALL_SCHEMAS:
+        if self.options.schema != ALL_SCHEMAS or not table.has_user_rows:
             return table
         subquery = (await self._survey_tables()).user_rows.get(name)
         return msgspec.structs.replace(table, source=f"{subquery} AS {ALIAS}") if subquery else table

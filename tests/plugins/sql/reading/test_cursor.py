@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, Permanent, Since, ordering
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan, Since, ordering
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.reading import boundary
 from plugins.sql.database import Database
@@ -23,7 +23,10 @@ pytestmark = pytest.mark.core
 
 
 class IncrementalTask:
-    """`run`: changes the database. `keyed`: the sink has a key."""
+    """`run`: changes the database. `keyed`: the sink has a key. `grouped`: read the table `t` with others."""
+
+    grouped = False
+    may_leave_group = False
 
     def __init__(self, folder: Path, options: Any, run: Callable[..., None], *, keyed: bool = False) -> None:
         self._folder, self.options = folder, options
@@ -43,10 +46,15 @@ class IncrementalTask:
         context = make_context(self.options, roots=FolderRoots(self._folder))
         await source.initialize(replace(context, alert=self._record_alert))
         try:
-            plans = await source.plan(request)
-            self.run(*between)
-            contexts = [CollectContext(request=request, shard=plan) for plan in plans]
-            batches = [batch for context in contexts async for batch in source.collect(context)]
+            if self.grouped and self.options.table == "t" and not between:
+                batches = await self._read_in_group(source, request)
+            else:
+                batches = []
+            if not batches:
+                plans = await source.plan(request)
+                self.run(*between)
+                contexts = [CollectContext(request=request, shard=plan) for plan in plans]
+                batches = [batch for context in contexts async for batch in source.collect(context)]
         finally:
             await source.shutdown()
         high = ordering.MaxValue()
@@ -56,6 +64,23 @@ class IncrementalTask:
         self.cursor = ordering.advance_cursor(self.cursor, [high.to_cursor(text=False)])
         self.notes |= source.source_state
         return sorted(record["id"] for batch in batches for record in batch.records)
+
+    async def _read_in_group(self, source: SqlSource, request: CollectRequest) -> list[Batch]:
+        self.run("CREATE TABLE IF NOT EXISTS neighbour (id int PRIMARY KEY, at int)")
+        first = make_request(mode="incremental", since=Since("at", None, inclusive=True, keyed=True))
+        requests = {"neighbour": first, "t": request}
+        contexts = {name: CollectContext(request=own, shard=ShardPlan(key="")) for name, own in requests.items()}
+        (group,) = [group async for group in source.read_small_streams(contexts)]
+        if "t" not in group:
+            assert self.may_leave_group
+            return []
+        source.source_state = {**group["t"].source_state}
+        return [group["t"].batch]
+
+
+@pytest.fixture(autouse=True, params=["shards", "group"])
+def _choose_reader(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(IncrementalTask, "grouped", request.param == "group")
 
 
 @pytest.fixture(params=[*SERVERS, "sqlite"])
@@ -252,6 +277,7 @@ async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTa
 @pytest.mark.parametrize("task", ["postgresql"], indirect=True)
 async def test_a_bound_that_is_not_a_number_is_refused(task: IncrementalTask) -> None:
     task.keyed = True
+    task.may_leave_group = True
     task.run("CREATE TABLE t (id int PRIMARY KEY, at numeric(9,2))", f"{INSERT} (1, 5), (2, 'NaN')")
     with pytest.raises(Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"):
         await task.collect()
@@ -262,6 +288,7 @@ async def test_the_highest_value_among_rows_whose_key_is_null(
     task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan, "PAGE_ROWS", 2)
+    task.may_leave_group = True
     task.keyed = True
     task.run("CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)")
     assert await task.collect() == [1, 2, 3]
@@ -305,3 +332,15 @@ async def test_a_decimal_cursor_with_more_digits_than_a_float(task: IncrementalT
     assert await task.collect(rows[5]) == [5, 6]
     assert await task.collect() == [4]
     assert await task.collect() == []
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_writer_of_another_table_holds_nothing_back(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLL_DELAYS", [0])
+    task.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, at int)" for name in ("t", "neighbour")), f"{INSERT} (1, 5)")
+    with connect_session(task.options.url) as slow:
+        slow.run("BEGIN")
+        slow.run("INSERT INTO neighbour VALUES (1, 1)")
+        assert await task.collect() == [1]

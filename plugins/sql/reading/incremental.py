@@ -1,0 +1,94 @@
+"""Plans the incremental run of a stream: the types of its columns, its upper bound, and its shards."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since, ordering
+from plugins.reading.boundary import BoundaryState
+from plugins.sql.database import Database
+from plugins.sql.reading.horizon import OpenWriters, PendingBound
+from plugins.sql.reading.probing import probe_fields, sample_fields
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.shards import UpperBound, plan_incremental_shards
+
+PENDING_BOUND_KEY = ""
+"""The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
+MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+"""Cursors below any value that an open transaction may write."""
+PROBED_FIELDS_KEY = "fields of {}"
+"""The key of the source state that holds what `probe_fields` has found in a table."""
+
+
+@dataclasses.dataclass
+class IncrementalPlanner:
+    """The planner of one stream. Call its methods in their order. They add their changes to `source_state`."""
+
+    plugin: PluginContext
+    db: Database
+    request: CollectRequest
+    since: Since
+    source_state: dict[str, Any]
+
+    async def probe_fields(self, table: Relation) -> Schema:
+        """Probe the table, unless an earlier run has. A search of all rows in each run would be slow."""
+        key = PROBED_FIELDS_KEY.format(table.name)
+        if self.since.value is not None:
+            known = msgspec.convert(self.request.source_state.get(key, {}), Schema).index_fields()
+            columns = table.columns.values()
+            fields = (await sample_fields(self.db, table)).index_fields()
+            fields |= {
+                column.name: known[column.name] for column in columns if column.inferred and column.name in known
+            }
+            fallbacks = (column.fallback[1] for column in columns if column.fallback and column.name in known)
+            return Schema((*fields.values(), *fallbacks))
+        if (probed := await probe_fields(self.db, table, is_final=False)).fields:
+            self.source_state[key] = msgspec.to_builtins(probed)
+        return probed
+
+    def keep_overlap(self, highest: Any) -> Any:
+        """Return the value up to which the run reads. An overlap stays at the cursor if the newest rows are gone."""
+        return ordering.pick_higher(highest, self.since.value) if self.since.lag and highest is not None else highest
+
+    async def choose_bound(
+        self, sources: Sequence[str], highest: Any, max_time: str, writers: OpenWriters
+    ) -> UpperBound:
+        """Fix the upper bound. `highest`: the highest cursor value in `sources`, the SQL after FROM of each table."""
+        since = self.since
+        if (top := self.keep_overlap(highest)) is None:
+            return UpperBound(since.value, max_time)
+        if not since.lag and since.value is None and (reason := await writers.explain_hidden_transactions()):
+            self.plugin.warn(
+                f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
+                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+            )
+        pending = msgspec.convert(self.request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
+        horizon = await writers.find_horizon(sources, top, pending)
+        if (still_pending := horizon and horizon.pending) != pending:
+            self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
+        if horizon is None:
+            return UpperBound(top, max_time)
+        safe = ordering.pick_higher(since.value, horizon.value)
+        if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
+            safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
+            if safe is not None:
+                return UpperBound(top, max_time, horizon=safe)
+        if safe == since.value and ordering.build_cursor_filter(safe)(top):
+            await self.plugin.alert(
+                f"{self.db.label}: new rows are not collected until open transactions end (process ids: "
+                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
+                recurring=True,
+            )
+        return UpperBound(safe, max_time)
+
+    async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
+        """Return the shards of one table. `splits`: cut many rows into ranges of the key."""
+        last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
+        plans, boundary = await plan_incremental_shards(self.db, table, self.request, bound, last, splits=splits)
+        if boundary.state != last:
+            self.source_state[table.name] = msgspec.to_builtins(boundary.state)
+        if loss := boundary.describe_loss(table.name, self.since.field):
+            await self.plugin.alert(loss, critical=True)
+        return plans
