@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from plugins.sql.tokens import list_mysql_lexemes
+
 TableName = tuple[str, str]
 """A database and a table."""
 Kind = Literal[
@@ -18,12 +20,6 @@ Kind = Literal[
 """The meaning of a statement. DDL "keeps rows" if it at most appends columns that are NULL. It "changes rows" if the
 existing columns stay as they are. An "unknown" statement, such as an UPDATE, may change the rows of any table."""
 
-_TOKEN = re.compile(
-    r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:\#|--\s)[^\n]*
-    |(?P<token>`(?:[^`]|``)*`|"(?:[^"\\]|""|\\.)*"|'(?:[^'\\]|''|\\.)*'|[\w$\x80-\uffff]+|\S)""",
-    re.DOTALL | re.VERBOSE,
-)
-"""Skips comments, but not the code in versioned ones such as `/*!40000 ALTER TABLE ... */`."""
 _IRRELEVANT = re.compile(
     r"(GRANT|REVOKE|FLUSH|ANALYZE|OPTIMIZE|INSTALL|UNINSTALL|RELEASE|XA END|RENAME USER|SET (PASSWORD|DEFAULT ROLE))\b"
     r"|(CREATE|ALTER|DROP) (OR REPLACE )?(ALGORITHM|DEFINER|SQL SECURITY|VIEW|TRIGGER|FUNCTION|AGGREGATE|PROCEDURE"
@@ -75,7 +71,7 @@ class Statement(NamedTuple):
 
 def parse_statement(text: str, database: str) -> Statement:
     """Classify a statement. `database`: the default database of its session."""
-    tokens = _split_tokens(text)
+    tokens = list_mysql_lexemes(text)
     if join_words(tokens[:2]) == "SET STATEMENT":
         tokens = [*itertools.dropwhile(lambda token: token.upper() != "FOR", tokens)][1:] or tokens
     words = join_words(tokens)
@@ -143,10 +139,6 @@ def mentions_name(text: str, name: str) -> bool:
     return re.search(rf"(?<![\w$]){re.escape(name).replace('`', '`+')}(?![\w$])", text, re.IGNORECASE) is not None
 
 
-def _split_tokens(text: str) -> list[str]:
-    return [token for token in _TOKEN.findall(text) if token and token != ";"]
-
-
 def join_words(tokens: Sequence[str]) -> str:
     """Return one word for each token: keywords in upper case, and a question mark for anything in quotes."""
     return " ".join("?" if token[0] in "`\"'" else token.upper() for token in tokens)
@@ -193,7 +185,7 @@ class Cascade(NamedTuple):
 
 def parse_cascades(definition: str, database: str) -> Iterator[Cascade]:
     """Find the cascading foreign keys in the result of SHOW CREATE TABLE."""
-    tokens = _split_tokens(definition)
+    tokens = list_mysql_lexemes(definition)
     words = join_words(tokens)
     for match in re.finditer(r" REFERENCES (\S+(?: \. \S+)?) \( ([^)]*) \)([^,)]*)", words):
         table, columns = (

@@ -23,7 +23,7 @@
     postgresql_rights  keeps revocations, and finds the objects and default privileges that would add rights
     mysql_rights       finds the objects whose new definer has more rights
 
-    parsing          parses CREATE TABLE of MySQL and SQLite, from the `tokens` of their SQL
+    parsing          parses CREATE TABLE of MySQL and SQLite
     emoji            finds the characters that MySQL shows as "?" in a definition
     programs         reads their views, triggers, routines and events
     quoting          writes names and texts for PostgreSQL

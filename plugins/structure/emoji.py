@@ -13,10 +13,10 @@ from plugins.mysql.binlog_members import WIDE_CHARSETS, read_members
 from plugins.mysql.dialect import Mysql
 from plugins.mysql.types import find_type_name
 from plugins.sql.database import Column
+from plugins.sql.tokens import split_tokens, walk_tokens
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import ParsedField, parse_table
 from plugins.structure.plan import Finding
-from plugins.structure.tokens import split_tokens, walk_tokens
 
 _Edits = dict[tuple[int, int], str]
 """The start and the end of a literal in a definition -> its real text."""

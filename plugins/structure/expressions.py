@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin import Type, types
+from plugins.sql.tokens import NotUnderstood, Token, TokenReader, split_commas
 from plugins.structure.quoting import quote_text
-from plugins.structure.tokens import NotUnderstood, Token, TokenReader, split_commas
 
 _NUMBERS = {"integer", "decimal", "float"}
 _MOMENTS = {"date", "datetime", "timestamp"}

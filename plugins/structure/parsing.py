@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import field
 from typing import Literal, NamedTuple
 
-from plugins.structure.tokens import NotUnderstood, Token, TokenReader, split_commas, split_tokens
+from plugins.sql.tokens import NotUnderstood, Token, TokenReader, split_commas, split_tokens
 
 IndexKind = Literal["primary", "unique", "plain", "special"]
 _SQLITE_CONSTRAINTS = ("CONSTRAINT", "PRIMARY", "UNIQUE", "CHECK", "FOREIGN")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent
 from plugins.mysql.definitions import read_grants, read_privileges
 from plugins.mysql.dialect import SNAPSHOT_ENGINES, Mysql
+from plugins.sql.tokens import replace_code, split_tokens, walk_tokens
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory
 from plugins.structure.mysql_rights import find_changed_definers
@@ -18,7 +19,6 @@ from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, Sequ
 from plugins.structure.programs import Program, find_hidden_objects, read_programs
 from plugins.structure.row_checks import check_values
 from plugins.structure.sequences import read_table_counters
-from plugins.structure.tokens import replace_code, split_tokens, walk_tokens
 
 _SETTINGS = "sql_mode = 'NO_ENGINE_SUBSTITUTION', foreign_key_checks = 0, lock_wait_timeout = 86400"
 """Without the checks a foreign key is added at once, and the rows arrive as the source has them."""

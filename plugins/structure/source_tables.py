@@ -17,12 +17,12 @@ from plugins.postgresql import types as postgresql_types
 from plugins.sql.database import TIME_KINDS, Column, Database, TableSchema
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import build_relation, has_null_key
+from plugins.sql.tokens import walk_tokens
 from plugins.sqlite.virtual_tables import parse_virtual_table
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedIndex, ParsedTable, parse_index, parse_table
 from plugins.structure.plan import Finding
 from plugins.structure.row_checks import Reference, check_values
-from plugins.structure.tokens import walk_tokens
 
 MAX_INDEX_BYTES = 2600
 """What an entry of a B-tree in PostgreSQL is certain to hold."""

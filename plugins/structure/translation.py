@@ -12,6 +12,7 @@ from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
 from plugins.mysql.types import find_type_name
 from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.tokens import NotUnderstood
 from plugins.structure.expressions import ExpressionTranslator, Term, classify_type, convert_term
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import IndexPart, ParsedCheck, ParsedIndex
@@ -22,7 +23,6 @@ from plugins.structure.quoting import quote_name, quote_text
 from plugins.structure.rehearsal import explain_refusal, rehearse_plan, withdraw_statements
 from plugins.structure.row_checks import find_orphans
 from plugins.structure.source_tables import MAX_INDEX_BYTES, SourceColumn, SourceTable, SourceTables
-from plugins.structure.tokens import NotUnderstood
 
 MAX_NAMES = 8
 """Examples in a note."""

@@ -7,15 +7,17 @@ from typing import Literal, NamedTuple
 TokenKind = Literal["word", "name", "text", "hex", "bits", "number", "symbol", "group"]
 
 _COMMON = r"""
-    |[xX]'(?P<hex>[0-9a-fA-F]*)'|(?P<number>(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?![\w$])
+    |[xX]'(?P<hex>[0-9a-fA-F]*)'
+    |(?P<number>(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)(?![\w$\x80-\U0010ffff])
     |(?P<word>[\w$\x80-\U0010ffff]+)|(?P<symbol><=>|<>|<=|>=|!=|==|\|\||->>|->|<<|>>|\S)"""
 _MYSQL = re.compile(
     r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:\#|--\s)[^\n]*|(?P<name>`(?:[^`]|``)*`)
-    |(?P<text>'(?:[^'\\]|''|\\.)*'|"(?:[^"\\]|""|\\.)*")|0x(?P<hex_>[0-9a-fA-F]+)\b|b'(?P<bits>[01]*)'"""
+    |(?P<text>'(?:[^'\\]|''|\\.)*'|"(?:[^"\\]|""|\\.)*")|0x(?P<hex_>[0-9a-fA-F]+)(?![\w$\x80-\U0010ffff])
+    |b'(?P<bits>[01]*)'|(?<=[\w$`"\x80-\U0010ffff])(?P<dot>\.)"""
     + _COMMON,
     re.DOTALL | re.VERBOSE,
 )
-"""Skips comments, but not the code in versioned ones such as `/*!80000 INVISIBLE */`."""
+"""Skips comments, but not the code in versioned ones such as `/*!80000 INVISIBLE */`. `shop.2024` has no number."""
 _SQLITE = re.compile(
     r"""/\*.*?(?:\*/|\Z)|--[^\n]*|(?P<name>`(?:[^`]|``)*`|"(?:[^"]|"")*"|\[[^\]]*\])|(?P<text>'(?:[^']|'')*')"""
     + _COMMON,
@@ -23,7 +25,7 @@ _SQLITE = re.compile(
 )
 _KINDS: dict[str | None, TokenKind] = {
     "word": "word", "name": "name", "text": "text", "hex": "hex", "hex_": "hex", "bits": "bits", "number": "number",
-    "symbol": "symbol",
+    "symbol": "symbol", "dot": "symbol",
 }  # fmt: skip
 _ESCAPES = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
 
@@ -106,6 +108,11 @@ def split_tokens(sql: str, *, is_mysql: bool) -> list[Token]:
                 value = _remove_quotes(value, has_escapes=is_mysql and kind == "text")
             levels[-1][1].append(Token(kind, value, match.start(), match.end()))
     return levels[0][1]
+
+
+def list_mysql_lexemes(sql: str) -> list[str]:
+    """Return the tokens as they are spelled, without semicolons. Parentheses form no groups, so need not be paired."""
+    return [match[0] for match in _MYSQL.finditer(sql) if match.lastgroup and match[0] != ";"]
 
 
 def _remove_quotes(quoted: str, *, has_escapes: bool) -> str:
