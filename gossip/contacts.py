@@ -19,7 +19,10 @@ HEAL_FANOUT = 8
 
 
 class Contacts:
-    """`_unreached`: address, expiry and attempts of contacts that never answered. Members are in the table."""
+    """The addresses at which this node looks for other nodes.
+
+    `_unreached`: address, expiry and attempts of contacts that never answered. Members are in the table.
+    """
 
     def __init__(self, core: SwimContext) -> None:
         self._core = core

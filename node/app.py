@@ -68,8 +68,9 @@ NO_ROOT_WARNING = (
 
 
 class NodeApp(LocalNode):
-    """`join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities.
+    """A node with its network, its API and its services.
 
+    `join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities.
     `own_address`: that of the previous start in this process.
     """
 

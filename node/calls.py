@@ -146,7 +146,10 @@ class CountUndelivered(Call[int | None], name="undelivered"):
 
 
 class SortedTasks(msgspec.Struct):
-    """`more`: the node has too many matching tasks to sort them all."""
+    """The tasks of one node that match a query, in order.
+
+    `more`: the node has too many matching tasks to sort them all.
+    """
 
     tasks: list[Task]
     more: bool
@@ -193,7 +196,10 @@ class CheckRetentionRules(Call[None], name="retention-check"):
 
 
 class MirrorFindings(msgspec.Struct):
-    """`next`: the slot after which to continue; None at the end."""
+    """One page of the differences between a mirror and the ledgers.
+
+    `next`: the slot after which to continue; None at the end.
+    """
 
     findings: list[Finding]
     next: int | None

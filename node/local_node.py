@@ -58,7 +58,10 @@ if TYPE_CHECKING:
 
 
 class LocalNode(abc.ABC):
-    """`services`: its capabilities. `salvage`: start without the damaged parts of log and archive."""
+    """A node without its network.
+
+    `services`: its capabilities. `salvage`: start without the damaged parts of log and archive.
+    """
 
     worker_registry = INSTALLED_PLUGINS
 

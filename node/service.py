@@ -76,7 +76,9 @@ class Metric(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceHost:
-    """`data`: the data directory. `services`: all services of this node. `notices`: what an operator should know about
+    """The parts of the node that a service may use.
+
+    `data`: the data directory. `services`: all services of this node. `notices`: what an operator should know about
     this node's place in the network.
     """
 

@@ -12,13 +12,13 @@ from state.facts import CommandFact
 
 
 class Command(msgspec.Struct, frozen=True):
-    """`kind`: the name under which the command is stored."""
+    """A change to a task. `kind`: the name under which the command is stored."""
 
     kind: ClassVar[str]
 
 
 class Pause(Command, frozen=True):
-    """`quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker.
+    """Pauses a task. `quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker.
     `superseded_by`: the id of the task that keeps the name, if the steward pauses this one because they share it.
     """
 
@@ -28,7 +28,10 @@ class Pause(Command, frozen=True):
 
 
 class NoteDuplicate(Command, frozen=True):
-    """`task`: the id of a task in another region that was superseded by this one."""
+    """Notes that another task had the same name.
+
+    `task`: the id of a task in another region that was superseded by this one.
+    """
 
     kind = "duplicate"
     task: str
@@ -87,7 +90,9 @@ class ChangeRetryPolicy(Edit, frozen=True):
 
 
 class ReplaceSpec(Edit, frozen=True):
-    """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
+    """Replaces the spec of a task.
+
+    `generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
     """
@@ -120,7 +125,9 @@ class RunCommand(Command, frozen=True):
 
 
 class StartRun(RunCommand, frozen=True):
-    """`force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
+    """Starts a run.
+
+    `force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
     `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
     """
@@ -134,14 +141,14 @@ class StartRun(RunCommand, frozen=True):
 
 
 class RetryRun(RunCommand, frozen=True):
-    """`origin`: the run that the new run continues."""
+    """Starts a run that retries an earlier one. `origin`: the run that the new run continues."""
 
     kind = "retry"
     origin: str = ""
 
 
 class ReplayLetters(RunCommand, frozen=True):
-    """`letters`: the `id` and the `record` of each dead letter."""
+    """Starts a run that replays dead letters. `letters`: the `id` and the `record` of each dead letter."""
 
     kind = "letters"
     letters: list[dict[str, Any]]

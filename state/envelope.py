@@ -41,7 +41,10 @@ def get_writer_boot(writer: Writer) -> Boot:
 
 
 class SegmentId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """`(slot, opener, number)`. Only the opener adds tasks to a segment. Any replica adds facts about them."""
+    """Identifies a segment.
+
+    `(slot, opener, number)`. Only the opener adds tasks to a segment. Any replica adds facts about them.
+    """
 
     slot: int
     opener: Writer

@@ -18,7 +18,10 @@ EnvelopeId = tuple[int, str, int]
 
 
 class LogGap(NamedTuple):
-    """`waiting` envelopes of an author are held back because the one before sequence `first` is missing."""
+    """A gap in the envelopes of the log.
+
+    `waiting` envelopes of an author are held back because the one before sequence `first` is missing.
+    """
 
     slot: int
     author: str

@@ -145,8 +145,9 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """`trouble`: a word for a problem that the state does not show: stopped, unusual, or that of a site.
+    """One row of the table of tasks.
 
+    `trouble`: a word for a problem that the state does not show: stopped, unusual, or that of a site.
     `route`: `source` and `sink` in short, for a narrow screen.
     """
 

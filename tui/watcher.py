@@ -188,7 +188,7 @@ def format_earlier_runs(tasks: Sequence[Task]) -> list[str]:
 
 
 class Mesh(msgspec.Struct, frozen=True):
-    """`urls`: nodes to try, in this order. `token`: the bearer token, if any."""
+    """How to reach one mesh. `urls`: nodes to try, in this order. `token`: the bearer token, if any."""
 
     name: str
     urls: tuple[str, ...]

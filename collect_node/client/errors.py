@@ -132,7 +132,7 @@ class CopyFailed(ClientError):
 
 
 class NotInstalled(ClientError):
-    """`copy` cannot find the command `collect`, which only the full package has."""
+    """The engine is not installed. `copy` cannot find the command `collect`, which only the full package has."""
 
     code = "not-installed"
     remedy = (

@@ -34,7 +34,10 @@ Staged = TypeVar("Staged")
 
 
 class ShardEntry(msgspec.Struct, Generic[Staged], omit_defaults=True):
-    """`checkpoint`: the position and the highest cursor value, as JSON. `staged`: table -> its hidden rows."""
+    """What one shard has committed.
+
+    `checkpoint`: the position and the highest cursor value, as JSON. `staged`: table -> its hidden rows.
+    """
 
     checkpoint: str = "[null,null]"
     records: int = 0

@@ -41,7 +41,10 @@ log = logging.getLogger(__name__)
 
 
 class TokenFileError(CannotStart):
-    """`http.token_file` cannot be used. The message says why and what to do."""
+    """An error in the file with the API token.
+
+    `http.token_file` cannot be used. The message says why and what to do.
+    """
 
 
 class ApiToken:

@@ -11,7 +11,7 @@ from aiohttp import web
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ApiContext:
-    """`closing`: set when the server stops, so that streams end."""
+    """What all routes know about their server. `closing`: set when the server stops, so that streams end."""
 
     node_id: str
     closing: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)

@@ -27,7 +27,7 @@ MAX_SESSIONS = 1000
 
 
 class Session(NamedTuple):
-    """`authorization`: the header that it stands for. `until`: when it ends."""
+    """The session of a browser. `authorization`: the header that it stands for. `until`: when it ends."""
 
     page_half: str
     authorization: str

@@ -58,7 +58,7 @@ class BackupObject(msgspec.Struct, kw_only=True):
 
 
 class AgeKeyPair(NamedTuple):
-    """`identity`: the private key. `recipient`: the public key."""
+    """A key pair for the encryption format age. `identity`: the private key. `recipient`: the public key."""
 
     identity: str
     recipient: str

@@ -44,7 +44,9 @@ from state.snapshot import StoredFact, parse_batch_name
 
 
 class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`slots`: number per region, the same on all its nodes; only the simulator uses fewer than `SLOTS`.
+    """The settings of a node's core.
+
+    `slots`: number per region, the same on all its nodes; only the simulator uses fewer than `SLOTS`.
     `concurrency`: long jobs that this node runs at once. `far_interval`: seconds between digests to a node in another
     region. `protocol`: the newest protocol version that this node speaks; only the simulator sets an older one.
     """
@@ -60,9 +62,10 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Core:
-    """`sharded(name)`: whether this source plugin splits its runs into shards. `client_id()`: a fresh random 53-bit
-    id.
+    """The state machine of one node.
 
+    `sharded(name)`: whether this source plugin splits its runs into shards. `client_id()`: a fresh random 53-bit
+    id.
     `load_archived(slot, batch)`: the facts of an archived batch, which is live from then on. Empty if the batch is in
     memory already, or not in the archive. `founded`: this node founds the mesh.
     """

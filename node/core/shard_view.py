@@ -22,7 +22,7 @@ ShardStatus = ShardProgress | EndedShard
 
 
 class ShardReader:
-    """`live`: the run, if it is in progress and this node is its steward."""
+    """Reads the shards of one run. `live`: the run, if it is in progress and this node is its steward."""
 
     def __init__(self, facts: RunFacts, live: LiveRun | None) -> None:
         self._facts = facts

@@ -47,7 +47,10 @@ def describe_meshes(adverts: Iterable[MdnsAdvert]) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkHints:
-    """`has_only_key_file`: the node was given a key file, but no address of another node."""
+    """Finds hints about the network for the operator.
+
+    `has_only_key_file`: the node was given a key file, but no address of another node.
+    """
 
     me: NodeId
     mesh_id: str

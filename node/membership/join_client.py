@@ -64,7 +64,10 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class JoinResult:
-    """`server`: the member that answered. `roster`: all members, including the server and this node."""
+    """What a node learns when it joins a mesh.
+
+    `server`: the member that answered. `roster`: all members, including the server and this node.
+    """
 
     server: RosterEntry
     roster: list[RosterEntry]

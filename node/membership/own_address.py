@@ -25,7 +25,10 @@ STABLE_PERIOD = 600.0
 
 @dataclass(frozen=True, slots=True)
 class HostNetwork:
-    """`addresses`: those of this host, without loopback. `outward`: the result of `find_outward_address`."""
+    """The network addresses of this host.
+
+    `addresses`: those of this host, without loopback. `outward`: the result of `find_outward_address`.
+    """
 
     addresses: Sequence[str]
     outward: str

@@ -44,8 +44,9 @@ class ShardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenedShard(msgspec.Struct, array_like=True):
-    """`is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows.
+    """The buffer's answer when a shard is opened.
 
+    `is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows.
     `mask_keys`: those of the rows that the sink will have together with the rows of this shard.
     """
 
@@ -70,7 +71,10 @@ class OpenBuffer(Call[OpenedShard], name="buffer.open"):
 
 
 class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
-    """`weight`: about the memory that the records take. `has_action`: see `ChangeStep`."""
+    """A commit into the buffer of a site.
+
+    `weight`: about the memory that the records take. `has_action`: see `ChangeStep`.
+    """
 
     expected: bytes
     to: ShardState
@@ -82,8 +86,9 @@ class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BufferAnswer(msgspec.Struct, array_like=True):
-    """`moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible.
+    """The buffer's answer to a sink.
 
+    `moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible.
     `stopped`: the tables whose changes the main mesh leaves out, until a new load of them begins.
     """
 

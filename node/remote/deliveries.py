@@ -82,14 +82,17 @@ class Begin(msgspec.Struct, tag=1, kw_only=True, array_like=True):
 
 
 class Write(msgspec.Struct, tag=2, array_like=True):
-    """`number`: identifies the batch in the positions of dead letters."""
+    """One batch of a delivery. `number`: identifies the batch in the positions of dead letters."""
 
     number: int
     batch: EncodedBatch
 
 
 class Commit(msgspec.Struct, tag=3, array_like=True):
-    """`state`: what a restored site needs to continue, encrypted by the site. `may_wait`: another commit follows."""
+    """Asks the receiver to commit the batches before it.
+
+    `state`: what a restored site needs to continue, encrypted by the site. `may_wait`: another commit follows.
+    """
 
     id: _CommitId
     state: Annotated[bytes, Meta(max_length=MAX_STATE_BYTES)]
@@ -181,7 +184,10 @@ class TableRefused(msgspec.Struct, tag=21, array_like=True):
 
 
 class StoppedTables(msgspec.Struct, tag=22, array_like=True):
-    """`Head.stopped`, before the answer for that head. Until a session has this message, no table is stopped."""
+    """The tables that the receiver has stopped.
+
+    `Head.stopped`, before the answer for that head. Until a session has this message, no table is stopped.
+    """
 
     tables: dict[str, StoppedTable]
 

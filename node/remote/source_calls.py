@@ -54,7 +54,10 @@ SourceRequest = ListStreams | OpenStream | CatchUp | ReadRows | ReadMore | Count
 
 
 class SourceDescription(msgspec.Struct, kw_only=True):
-    """`run`: how the site delivers the stream, with the key to compare by. See `StreamRows` for the others."""
+    """Describes one stream of a site's source.
+
+    `run`: how the site delivers the stream, with the key to compare by. See `StreamRows` for the others.
+    """
 
     run: SiteRun
     ignored: Annotated[list[_Text], Meta(max_length=2000)]
@@ -80,7 +83,10 @@ class SiteTaskState(msgspec.Struct, kw_only=True):
 
 
 class SourceReply(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """`task`: its state after the request. `error`: the request has failed, and the session ends."""
+    """A site's reply to a request for its source.
+
+    `task`: its state after the request. `error`: the request has failed, and the session ends.
+    """
 
     task: SiteTaskState = msgspec.field(default_factory=SiteTaskState)
     streams: Annotated[list[_Text], Meta(max_length=20_000)] = []

@@ -50,7 +50,9 @@ MAX_RECHECK_DELAY = 600.0
 
 
 class CompactionPolicy(NamedTuple):
-    """`quiet`: seconds without a change until a slot is compacted; a shorter time compacts slots that are still in use.
+    """Decides when slots are compacted and batches are archived.
+
+    `quiet`: seconds without a change until a slot is compacted; a shorter time compacts slots that are still in use.
     `settled`: seconds from the end of a batch until it is archived. `growth`: bytes that all slots have grown since
     they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that
     need the oldest file are compacted. `retention`: seconds for which finished tasks without a name are remembered.
@@ -67,7 +69,7 @@ class CompactionPolicy(NamedTuple):
 
 
 class Compactor:
-    """`flush_soon`: schedules the core's effects. `clock`: seconds."""
+    """Compacts ledgers and archives ended batches. `flush_soon`: schedules the core's effects. `clock`: seconds."""
 
     def __init__(
         self,

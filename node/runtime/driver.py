@@ -47,7 +47,10 @@ class JobRunner(Protocol):
 
 
 class CoreDriver:
-    """`send(to, payload)`: queue bytes for a node; False if that was not possible."""
+    """Runs the core, and carries out its effects.
+
+    `send(to, payload)`: queue bytes for a node; False if that was not possible.
+    """
 
     def __init__(
         self,

@@ -51,7 +51,10 @@ class _IncomingTransfer(NamedTuple):
 
 
 class SlotTransfer:
-    """`send(to, message)`: False if the message could not be queued. `flush_soon`: see `Compactor`."""
+    """Sends and receives whole slots.
+
+    `send(to, message)`: False if the message could not be queued. `flush_soon`: see `Compactor`.
+    """
 
     def __init__(
         self,

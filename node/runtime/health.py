@@ -58,7 +58,10 @@ WORK_SILENCE_LIMIT = 12.0
 
 
 class HealthIssue(NamedTuple):
-    """`grace`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too."""
+    """A problem that may make this node unfit.
+
+    `grace`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too.
+    """
 
     kind: str
     text: str
@@ -67,7 +70,7 @@ class HealthIssue(NamedTuple):
 
 
 class FitnessTracker:
-    """`reason`: why the node is not fit, "" while it is."""
+    """Decides from its issues whether this node is fit. `reason`: why the node is not fit, "" while it is."""
 
     def __init__(self) -> None:
         self.reason = ""
@@ -154,7 +157,9 @@ INITIAL_SYNC_TIMEOUT = 5.0
 
 
 class NodeHealth:
-    """`url`: the URL of this node's API. `members`: how many nodes the roster names. `synced`: whether this node has
+    """The health of this node, and the facts that it reports.
+
+    `url`: the URL of this node's API. `members`: how many nodes the roster names. `synced`: whether this node has
     compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
     `root_errors`: name -> why the node cannot use this root. The fingerprint of such a root is empty.
     """

@@ -34,7 +34,10 @@ RETRY_INTERVAL = 0.5
 
 
 class LeaseFile:
-    """`submit_records` writes in order, on its own thread. `done` is called there once the items are durable."""
+    """The file with this node's promises as a voter.
+
+    `submit_records` writes in order, on its own thread. `done` is called there once the items are durable.
+    """
 
     def __init__(self, path: Path, load: Callable[[bytes], None]) -> None:
         """Raise CannotStart, OSError; what `load` raises counts as damage."""

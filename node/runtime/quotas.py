@@ -46,7 +46,10 @@ def build_quota_error(excess: QuotaExcess) -> Refused:
 
 
 class Quotas:
-    """`used`: tenant -> quota -> its use in the mesh. `submitted`: tenant -> the tasks that this node has admitted."""
+    """Checks the usage of tenants against their quotas.
+
+    `used`: tenant -> quota -> its use in the mesh. `submitted`: tenant -> the tasks that this node has admitted.
+    """
 
     def __init__(self, clock: Callable[[], float] = read_boottime) -> None:
         self.tenants: Mapping[str, TenantPolicy] = {}

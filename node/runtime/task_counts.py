@@ -21,7 +21,7 @@ ITEMS_PER_YIELD = 100
 
 
 class TaskCounts:
-    """`archived`: see `node.core.counts.count_tasks`."""
+    """Counts the tasks in this node's slots. `archived`: see `node.core.counts.count_tasks`."""
 
     def __init__(self, core: Core, archived: Mapping[int, Mapping[tuple[str, str], int]]) -> None:
         self._core = core

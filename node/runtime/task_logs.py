@@ -21,7 +21,7 @@ MAX_LINE_LENGTH = 1000
 
 
 class TaskLogs:
-    """`node`: the name of this node."""
+    """The latest log lines of each task. `node`: the name of this node."""
 
     def __init__(self, node: str = "") -> None:
         self._node = node

@@ -23,7 +23,10 @@ COMMAND_TIMEOUT = 60
 
 
 class _KeyFile(msgspec.Struct, kw_only=True):
-    """`state`: the number of the key that encrypts log and archive, from 1. 0: unencrypted. -1: being rewritten."""
+    """The stored form of the data keys.
+
+    `state`: the number of the key that encrypts log and archive, from 1. 0: unencrypted. -1: being rewritten.
+    """
 
     version: int = 1
     keys: list[bytes] = []

@@ -25,7 +25,7 @@ needs two years to get there.
 
 
 class KeyRing:
-    """`data_dir`: where `save` writes the key."""
+    """Holds and rotates the cluster key. `data_dir`: where `save` writes the key."""
 
     def __init__(self, key: ClusterKey, data_dir: Path | None = None) -> None:
         self.current = key

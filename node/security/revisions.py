@@ -32,7 +32,10 @@ NO_STAMP: RevisionStamp = (0, "", 0)
 
 
 class SettingEdit(msgspec.Struct, frozen=True, array_like=True):
-    """`value`, `before`: JSON. `replaces`: the highest revision of this key that the node knew."""
+    """The change of one setting in a revision.
+
+    `value`, `before`: JSON. `replaces`: the highest revision of this key that the node knew.
+    """
 
     value: bytes
     before: bytes = UNSET
@@ -92,7 +95,7 @@ class SettingConflict(NamedTuple):
 
 
 class Revisions(SharedRecords[Revision]):
-    """`ordered`: all revisions, the oldest first. A change replaces the list."""
+    """The history of the mesh's settings. `ordered`: all revisions, the oldest first. A change replaces the list."""
 
     name = "settings"
     label = "settings"

@@ -35,8 +35,9 @@ _VALID_UNTIL = dt.datetime(9999, 12, 31, tzinfo=dt.UTC)
 
 
 class SiteToken(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`authority`: the public key (Ed25519) that signs the certificates of the main mesh. `urls`: all are HTTPS.
+    """The one-time token with which a site joins.
 
+    `authority`: the public key (Ed25519) that signs the certificates of the main mesh. `urls`: all are HTTPS.
     `protocol`: the `SITE_PROTOCOL` of the main mesh.
     """
 

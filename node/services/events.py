@@ -51,7 +51,10 @@ END: Any = object()
 
 
 class EventPage(msgspec.Struct):
-    """`last`: the number of the last event covered. `events`: (kind, data). `gap`: some earlier events were lost."""
+    """One page of a node's events.
+
+    `last`: the number of the last event covered. `events`: (kind, data). `gap`: some earlier events were lost.
+    """
 
     epoch: str
     last: int
@@ -67,7 +70,10 @@ class PollEvents(Call[EventPage], name="events"):
 
 
 class MeshEvents:
-    """`own`: the events of this node. `epoch`: names this start of the node. `live`: the live members."""
+    """Merges the events of all live nodes.
+
+    `own`: the events of this node. `epoch`: names this start of the node. `live`: the live members.
+    """
 
     def __init__(self, own: EventStream, epoch: str, live: Callable[[], frozenset[NodeId]], rpc: Rpc) -> None:
         self.own = own

@@ -40,7 +40,7 @@ MEDIA = ("text/plain", "application/openmetrics-text")
 
 
 class Exposition:
-    """`services`: read for each answer."""
+    """Gathers the metrics of all services. `services`: read for each answer."""
 
     def __init__(self, services: Sequence[Service]) -> None:
         self._services = services

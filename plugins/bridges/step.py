@@ -35,7 +35,7 @@ class ProgramStepOptions(PluginOptions, kw_only=True):
 
 
 class ProgramStep(Plugin[ProgramStepOptions]):
-    """`output`: the end of what the program has printed."""
+    """A step that runs a program. `output`: the end of what the program has printed."""
 
     def __init__(self) -> None:
         self.output = b""

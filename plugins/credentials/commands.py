@@ -14,7 +14,10 @@ MAX_OUTPUT_BYTES = 1 << 15
 
 
 class SecretCommand(NamedTuple):
-    """`label` names the command in errors. Its `words` are not shown, because they may contain a token."""
+    """A command that prints a secret.
+
+    `label` names the command in errors. Its `words` are not shown, because they may contain a token.
+    """
 
     label: str
     words: Sequence[str]

@@ -28,7 +28,10 @@ MAX_MASKED = 8
 
 
 class Issued(NamedTuple):
-    """`secrets`: the texts to mask. `expires_at`: seconds since the epoch; infinite if it is not known."""
+    """A credential that was issued.
+
+    `secrets`: the texts to mask. `expires_at`: seconds since the epoch; infinite if it is not known.
+    """
 
     secrets: tuple[str, ...]
     expires_at: float = math.inf

@@ -29,7 +29,10 @@ _UUID_LENGTH = 20
 
 
 class LogGuard:
-    """`label` names the table in errors. `uri`: its folder, as the package gets it."""
+    """Confines the log of a Delta table to its folder.
+
+    `label` names the table in errors. `uri`: its folder, as the package gets it.
+    """
 
     def __init__(self, store: FileStore, label: str, uri: str) -> None:
         self._store = store

@@ -97,7 +97,10 @@ def _name_partition_column(text: str) -> str:
 
 
 class _Log(msgspec.Struct):
-    """`fields`: the columns as the log has them. `paths`: the name of each file -> its spelling in the log."""
+    """What was read from the log of a table.
+
+    `fields`: the columns as the log has them. `paths`: the name of each file -> its spelling in the log.
+    """
 
     table: "DeltaTable"
     fields: dict[str, dict[str, Any]]

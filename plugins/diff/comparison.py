@@ -138,7 +138,10 @@ class _Side:
 
 
 class _Comparison:
-    """`unmatched`: the rows of the source and of the copy that have found no equal so far."""
+    """One comparison in progress.
+
+    `unmatched`: the rows of the source and of the copy that have found no equal so far.
+    """
 
     def __init__(self, layout: RowLayout, copy: StoredCopy, limit: int) -> None:
         self._layout = layout
@@ -306,7 +309,10 @@ class _Comparison:
 
 
 class _Row(NamedTuple):
-    """`values`: from `FieldComparer.spell_column`, for each field that is compared."""
+    """A row in the form in which it is compared.
+
+    `values`: from `FieldComparer.spell_column`, for each field that is compared.
+    """
 
     key: dict[str, Any]
     values: _Values

@@ -7,7 +7,10 @@ from collect_node.plugin.changes import ChangeStep
 
 
 class EncodedBatch(msgspec.Struct, array_like=True):
-    """`size`: the bytes of `data` before compression. `announces`: the batch ends where it starts."""
+    """A batch that is encoded for another process.
+
+    `size`: the bytes of `data` before compression. `announces`: the batch ends where it starts.
+    """
 
     stream: str
     schema: Schema

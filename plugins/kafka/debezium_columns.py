@@ -61,7 +61,9 @@ _MAX_DAY = dt.date.max.toordinal()
 
 
 class EventColumn(NamedTuple):
-    """`parse`: turns a stored value other than None into the value of the `field`; None: it is that already.
+    """A column of a Debezium event.
+
+    `parse`: turns a stored value other than None into the value of the `field`; None: it is that already.
 
     It raises ValueError, TypeError, LookupError or ArithmeticError for a value that does not fit the schema.
     """

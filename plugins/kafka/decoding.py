@@ -21,7 +21,10 @@ MAX_FIELDS = 1000
 
 
 class Decoded(NamedTuple):
-    """`rejected`: the index of each unreadable value -> why. `records` has the other values, in order."""
+    """The records that were decoded from some messages.
+
+    `rejected`: the index of each unreadable value -> why. `records` has the other values, in order.
+    """
 
     records: Sequence[Record]
     rejected: Mapping[int, Rejected]
@@ -29,7 +32,10 @@ class Decoded(NamedTuple):
 
 
 class MessageDecoder:
-    """`schema`: the types that the plan has inferred. `accepts_columns`: as in `CollectContext`."""
+    """Decodes the values of messages.
+
+    `schema`: the types that the plan has inferred. `accepts_columns`: as in `CollectContext`.
+    """
 
     def __init__(
         self, message_format: str, schema: Schema, *, accepts_columns: bool, registry: SchemaRegistry | None = None

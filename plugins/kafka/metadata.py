@@ -27,7 +27,10 @@ _MAX_TIMESTAMP = 253_402_300_799_999
 
 
 class MetadataFields:
-    """`fields`: the name of each field -> the property that fills it."""
+    """Adds the properties of messages to their records.
+
+    `fields`: the name of each field -> the property that fills it.
+    """
 
     def __init__(self, fields: Mapping[str, Property], context: PluginContext) -> None:
         self._fields = fields

@@ -49,7 +49,10 @@ class UnreadableMessage(ValueError):
 
 
 class RegisteredSchema(NamedTuple):
-    """`definition`: its JSON, with the schemas that it refers to. `schema`: the columns of its records."""
+    """An Avro schema from the registry.
+
+    `definition`: its JSON, with the schemas that it refers to. `schema`: the columns of its records.
+    """
 
     definition: Any
     reader: AvroSchema

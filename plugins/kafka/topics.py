@@ -15,7 +15,10 @@ BROKER_DEFAULT = -1
 
 
 class TopicRules(NamedTuple):
-    """`max.message.bytes` and `cleanup.policy` of a topic. `policy` is "" if the user may not read its settings."""
+    """The settings that decide which messages a topic accepts.
+
+    `max.message.bytes` and `cleanup.policy` of a topic. `policy` is "" if the user may not read its settings.
+    """
 
     max_bytes: int = DEFAULT_MAX_BYTES
     policy: str = ""

@@ -25,7 +25,7 @@ Verdict = Literal["safe to switch", "not safe to switch", "ready", "not ready", 
 
 
 class ComparedTable(msgspec.Struct):
-    """`rows`: those of the source when all of them were last compared."""
+    """A table that was compared with its source. `rows`: those of the source when all of them were last compared."""
 
     name: str
     rows: int

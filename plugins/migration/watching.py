@@ -28,7 +28,10 @@ READ_SECONDS = 0.05
 
 
 class ChangedRow(NamedTuple):
-    """`key`: its fields in their JSON form. `exists`: the source had the row after its last known change."""
+    """A row that has changed in the source.
+
+    `key`: its fields in their JSON form. `exists`: the source had the row after its last known change.
+    """
 
     key: Record
     exists: bool

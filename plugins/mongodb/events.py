@@ -116,7 +116,10 @@ class _TooLarge(Exception):
 
 
 class EventDecoder:
-    """`max_events`: how many events the next call should get. `read_bytes`: what the last one has read."""
+    """Decodes the events of a change stream.
+
+    `max_events`: how many events the next call should get. `read_bytes`: what the last one has read.
+    """
 
     def __init__(self, database: Database, context: CollectContext, plugin: PluginContext) -> None:
         self._database = database.with_options(codec_options=RAW_OPTIONS)

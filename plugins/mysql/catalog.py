@@ -40,7 +40,10 @@ CASCADE_PAUSE = 5
 
 
 class TableDefinition(NamedTuple):
-    """`text`: that of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem."""
+    """A table as the server defines it.
+
+    `text`: that of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem.
+    """
 
     text: str
     form: TableForm | None = None

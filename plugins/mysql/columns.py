@@ -69,7 +69,10 @@ class FormColumn(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ServerRules(NamedTuple):
-    """`collations`: each character set -> its default collation."""
+    """What the server assumes where DDL leaves something out.
+
+    `collations`: each character set -> its default collation.
+    """
 
     is_mariadb: bool
     collations: Mapping[str, str]
@@ -82,7 +85,10 @@ class ServerRules(NamedTuple):
 
 
 class ParsedColumn(NamedTuple):
-    """`default`: its tokens. `says_null`: it has the word NULL. `after`: the column before it; "" for FIRST."""
+    """The definition of a column in ALTER TABLE.
+
+    `default`: its tokens. `says_null`: it has the word NULL. `after`: the column before it; "" for FIRST.
+    """
 
     column: FormColumn
     default: Sequence[str] | None = None

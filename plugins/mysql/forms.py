@@ -37,8 +37,9 @@ _COLUMN_CLAUSE = re.compile(
 
 
 class TableForm(msgspec.Struct, frozen=True, array_like=True):
-    """`columns`: all that the log has, of which the last `hidden` are MariaDB's own.
+    """The columns and the key of a table at one place in the log.
 
+    `columns`: all that the log has, of which the last `hidden` are MariaDB's own.
     `collation`: the default of new columns, or its character set. `may_cascade`: one of its foreign keys may cascade.
     """
 

@@ -55,8 +55,9 @@ _MOVES_COLUMN = re.compile(r" (FIRST|AFTER|PRIMARY)\b")
 
 
 class Statement(NamedTuple):
-    """`tables`: those that DDL changes. `name`: that of a savepoint or a dropped database, or the id of XA.
+    """A statement of the binary log, classified.
 
+    `tables`: those that DDL changes. `name`: that of a savepoint or a dropped database, or the id of XA.
     `summary`: its first words, which contain no values. `clauses`: the tokens of each clause of an ALTER TABLE.
     `only_renames`: it gives the first of two `tables` the name of the second.
     """

@@ -42,7 +42,10 @@ Step = Rows | Executed | Gap | Commit
 
 @dataclasses.dataclass
 class _Transaction:
-    """`held`: the steps that are not certain yet. `savepoints`: a name -> how many of them precede it."""
+    """The transaction that is being read.
+
+    `held`: the steps that are not certain yet. `savepoints`: a name -> how many of them precede it.
+    """
 
     start: BinlogPosition
     gtid: str = ""

@@ -108,7 +108,10 @@ class SshSession:
 
 
 class Tunnel(SshSession):
-    """`rules` must allow the SSH server, and must not deny a target that is given as an IP address."""
+    """An SSH session that forwards connections.
+
+    `rules` must allow the SSH server, and must not deny a target that is given as an IP address.
+    """
 
     _rules: NetworkRules
 

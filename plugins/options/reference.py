@@ -15,7 +15,9 @@ TYPES = {"string": "text", "boolean": "`true` or `false`", "object": "table"}
 
 
 class OptionDoc(NamedTuple):
-    """`default`: "required" if there is none. `example`: a line of a task file. `table`: the path of the `TableDoc`
+    """The documentation of one option.
+
+    `default`: "required" if there is none. `example`: a line of a task file. `table`: the path of the `TableDoc`
     that describes the value.
     """
 
@@ -28,7 +30,7 @@ class OptionDoc(NamedTuple):
 
 
 class TableDoc(NamedTuple):
-    """`path`: its location in a task file, such as `source.auth`."""
+    """The documentation of one table of options. `path`: its location in a task file, such as `source.auth`."""
 
     path: str
     meaning: str

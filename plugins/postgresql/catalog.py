@@ -34,7 +34,7 @@ MAX_STATEMENTS = 5
 
 
 class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
-    """`changed_by`: the transaction that changed its definition last.
+    """A column as PostgreSQL's catalogue describes it. `changed_by`: the transaction that changed its definition last.
 
     `is_published`: the log has it, or will once the table is in the publication.
     """
@@ -72,7 +72,10 @@ class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PrimaryKey(msgspec.Struct, frozen=True, array_like=True):
-    """`as_unique`: the unique constraint that can replace it. `is_immediate`: it is valid and not deferrable."""
+    """The primary key constraint of a table.
+
+    `as_unique`: the unique constraint that can replace it. `is_immediate`: it is valid and not deferrable.
+    """
 
     quoted: str
     as_unique: str

@@ -17,7 +17,7 @@ _MODIFIER_OFFSET = 4
 
 
 class NumberedColumn(msgspec.Struct, frozen=True, array_like=True):
-    """`is_logged`: the log has its values."""
+    """A column with its number in the catalogue. `is_logged`: the log has its values."""
 
     number: int
     name: str
@@ -27,7 +27,10 @@ class NumberedColumn(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NumberedForm(msgspec.Struct, frozen=True, array_like=True):
-    """`last_number`: the highest number that a column has had, even a dropped one."""
+    """The columns of a table at one time.
+
+    `last_number`: the highest number that a column has had, even a dropped one.
+    """
 
     columns: Sequence[NumberedColumn]
     last_number: int

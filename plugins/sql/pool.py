@@ -38,7 +38,10 @@ class PooledConnection(NamedTuple):
 
 
 class ConnectionPool:
-    """`connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once."""
+    """The open connections to one database.
+
+    `connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once.
+    """
 
     def __init__(self, connect: Callable[[], Awaitable[Database]], label: str, *, bounded: bool) -> None:
         self._connect = connect

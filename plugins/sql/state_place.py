@@ -16,7 +16,10 @@ MAX_SUFFIX_BYTES = 40
 
 
 class StatePlace(NamedTuple):
-    """`schema`: that of the state tables. `suffix`: the end of their names. `lacks_schema`: the user's is missing."""
+    """Where the state tables of a schema are.
+
+    `schema`: that of the state tables. `suffix`: the end of their names. `lacks_schema`: the user's is missing.
+    """
 
     schema: str | None
     suffix: str = ""

@@ -20,7 +20,9 @@ ESCAPES = {"\\\\": "\0", "\\n": "\n", "\\t": "\t", "\\r": "\r", "\\b": "\b", "\\
 
 
 class TextRows(Sequence[Row]):
-    """`lines`: one for each row, with its line break. `kinds`: the `Column.driver_kind` of each value.
+    """Rows in the text format of COPY.
+
+    `lines`: one for each row, with its line break. `kinds`: the `Column.driver_kind` of each value.
 
     The rows have the values that the driver would return for the same statement.
     """

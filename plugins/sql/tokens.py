@@ -35,7 +35,10 @@ class NotUnderstood(Exception):
 
 
 class Token(NamedTuple):
-    """`value`: without quotes and escapes. `start`, `end`: its place in the SQL. `items`: those of a group."""
+    """One token of a statement, or a group in parentheses.
+
+    `value`: without quotes and escapes. `start`, `end`: its place in the SQL. `items`: those of a group.
+    """
 
     kind: TokenKind
     value: str

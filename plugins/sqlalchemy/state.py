@@ -46,8 +46,9 @@ class Task(Journal[int], omit_defaults=True):
 
 
 class TableState(msgspec.Struct):
-    """`columns`: those that the sink has made, with their own types. `owner`: the task that has written all rows.
+    """What the sink remembers about one table.
 
+    `columns`: those that the sink has made, with their own types. `owner`: the task that has written all rows.
     `step`: what is next while the table is being created; see `tables`. `saved`: the chunks with its rows meanwhile.
     """
 

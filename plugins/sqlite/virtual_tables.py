@@ -24,7 +24,7 @@ _CONTENT = re.compile(r"""[(,]\s*content\s*=\s*(''|""|(?=[,)]))?""", re.IGNORECA
 
 
 class VirtualTable(NamedTuple):
-    """`arguments`: the text after the name of the `module`."""
+    """The declaration of a virtual table. `arguments`: the text after the name of the `module`."""
 
     name: str
     module: str

@@ -56,7 +56,10 @@ def classify_type(column_type: Type) -> str:
 
 
 class ExpressionTranslator:
-    """`columns`: those of the table, by their names in lower case. `sequences`: the sink's quoted ones, by name."""
+    """Translates the expressions of one table for PostgreSQL.
+
+    `columns`: those of the table, by their names in lower case. `sequences`: the sink's quoted ones, by name.
+    """
 
     def __init__(self, columns: Mapping[str, Term], sequences: Mapping[str, str], *, is_mysql: bool) -> None:
         self._columns = columns

@@ -24,7 +24,7 @@ _ACTIONS = ("CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTION")
 
 
 class ExpressionTokens(NamedTuple):
-    """`text`: as the source has written it."""
+    """An expression that is split into tokens. `text`: as the source has written it."""
 
     tokens: Sequence[Token]
     text: str
@@ -58,7 +58,10 @@ class IndexPart(NamedTuple):
 
 @dataclasses.dataclass
 class ParsedIndex:
-    """`name`: "" if it has none. A "special" index is one for full text, shapes or vectors."""
+    """The definition of an index or a key.
+
+    `name`: "" if it has none. A "special" index is one for full text, shapes or vectors.
+    """
 
     name: str
     kind: IndexKind
@@ -70,7 +73,10 @@ class ParsedIndex:
 
 @dataclasses.dataclass
 class ParsedForeignKey:
-    """`referenced`: empty for the primary key. `database`: that of the parent, if it is another one."""
+    """The definition of a foreign key.
+
+    `referenced`: empty for the primary key. `database`: that of the parent, if it is another one.
+    """
 
     name: str
     columns: list[str]
@@ -84,7 +90,10 @@ class ParsedForeignKey:
 
 @dataclasses.dataclass
 class ParsedCheck:
-    """`name`: "" if it has none. `column`: the one in whose definition it stands."""
+    """The definition of a CHECK constraint.
+
+    `name`: "" if it has none. `column`: the one in whose definition it stands.
+    """
 
     name: str
     expression: ExpressionTokens
@@ -94,8 +103,9 @@ class ParsedCheck:
 
 @dataclasses.dataclass
 class ParsedTable:
-    """`items`: the text of each entry of the list in parentheses. `head`, `options`: the text around that list.
+    """A parsed CREATE TABLE statement.
 
+    `items`: the text of each entry of the list in parentheses. `head`, `options`: the text around that list.
     `unknown`: the entries that have a part which is not understood, each with that part.
     """
 

@@ -29,7 +29,10 @@ _DEFAULT_KINDS = {"r": "tables", "S": "sequences", "f": "routines", "T": "types"
 
 
 class _Right(NamedTuple):
-    """`kind`: as in GRANT. `identity`: the quoted name of the object; "" for the database."""
+    """One privilege on one object.
+
+    `kind`: as in GRANT. `identity`: the quoted name of the object; "" for the database.
+    """
 
     privilege: str
     kind: str

@@ -24,8 +24,9 @@ _HIDDEN_WITHOUT = {
 
 
 class Program(NamedTuple):
-    """`sql`: its CREATE statement without a definer; "" if the user may not read it. `table`: that of a trigger.
+    """A view, a trigger, a routine or an event.
 
+    `sql`: its CREATE statement without a definer; "" if the user may not read it. `table`: that of a trigger.
     `settings`: the session variables with which MySQL has created it.
     """
 

@@ -14,7 +14,7 @@ SELECTS_PER_STATEMENT = 100
 
 
 class SequenceState(NamedTuple):
-    """`is_unused`: it still stands at its start."""
+    """The position and the limits of a sequence. `is_unused`: it still stands at its start."""
 
     next_value: int
     increment: int = 1

@@ -31,7 +31,10 @@ _BIGINT = Type("int64")
 
 @dataclasses.dataclass
 class SourceColumn:
-    """`target`: the column in PostgreSQL. `stored_members`: the values in an ENUM column, if some are not declared."""
+    """A column of the source, with its translation.
+
+    `target`: the column in PostgreSQL. `stored_members`: the values in an ENUM column, if some are not declared.
+    """
 
     described: Column
     parsed: ParsedField
@@ -66,7 +69,10 @@ class SourceColumn:
 
 @dataclasses.dataclass
 class SourceTable:
-    """`columns`: by their names in lower case, as both engines find them. `key`: the columns of the primary key."""
+    """A table of the source that is translated.
+
+    `columns`: by their names in lower case, as both engines find them. `key`: the columns of the primary key.
+    """
 
     name: str
     parsed: ParsedTable

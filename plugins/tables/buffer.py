@@ -13,14 +13,20 @@ MAX_BUFFERED_BYTES = 8_000_000
 
 
 class BufferedBatch(msgspec.Struct):
-    """`end`: the position of the batch. `writes`: the write operations for its records."""
+    """A batch that waits for its commit.
+
+    `end`: the position of the batch. `writes`: the write operations for its records.
+    """
 
     end: Position
     writes: list[Any]
 
 
 class WriteBuffer:
-    """`merge_limit`: small batches are merged until they have this many records."""
+    """Holds batches until they are stored.
+
+    `merge_limit`: small batches are merged until they have this many records.
+    """
 
     def __init__(self, merge_limit: int = 0) -> None:
         self._merge_limit = merge_limit

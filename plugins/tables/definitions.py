@@ -39,7 +39,10 @@ LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
 
 
 class DatabaseObject(NamedTuple):
-    """`table`: the table that it is a part of, or its own name. `columns`: their names with commas, if it has some."""
+    """An object besides the rows, such as an index or a view.
+
+    `table`: the table that it is a part of, or its own name. `columns`: their names with commas, if it has some.
+    """
 
     kind: ObjectKind
     table: str

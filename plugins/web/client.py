@@ -56,8 +56,9 @@ ReadResponse = Callable[[HttpRequest, "aiohttp.ClientResponse"], Awaitable[Resul
 
 
 class SiteRequest(msgspec.Struct, frozen=True):
-    """`is_anonymous`: without cookies and the headers of the task. `referrer`: the page that causes it, if any.
+    """One request of a crawl.
 
+    `is_anonymous`: without cookies and the headers of the task. `referrer`: the page that causes it, if any.
     `is_scripted`: that page can read the answer. `is_raw`: the body is not decompressed.
     """
 
@@ -91,7 +92,10 @@ class SiteResponse(NamedTuple):
 
 
 class _Server:
-    """`robots`: its rules; None: everything is allowed. `next_request_at`: by the monotonic clock."""
+    """What a crawl knows about one server.
+
+    `robots`: its rules; None: everything is allowed. `next_request_at`: by the monotonic clock.
+    """
 
     def __init__(self, options: CrawlOptions) -> None:
         self.semaphore = asyncio.Semaphore(options.concurrency)
@@ -112,7 +116,10 @@ class _Server:
 
 
 class SiteClient:
-    """`seeds`: only their servers get the headers of the task. `bytes`: the size of all bodies so far."""
+    """The HTTP client of a crawl.
+
+    `seeds`: only their servers get the headers of the task. `bytes`: the size of all bodies so far.
+    """
 
     def __init__(self, context: PluginContext, seeds: Iterable[str]) -> None:
         import aiohttp

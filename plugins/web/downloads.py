@@ -43,7 +43,10 @@ _FILE_SUFFIX = re.compile(r"\.(pdf|zip|gz|csv|docx?|xlsx?|pptx?|jpe?g|png|gif|we
 
 
 class _FileVersion(msgspec.Struct):
-    """`conditions`: the headers that ask whether the file has changed. `is_page`: it is a web page."""
+    """Identifies the content of a downloaded file.
+
+    `conditions`: the headers that ask whether the file has changed. `is_page`: it is a web page.
+    """
 
     digest: str = ""
     conditions: dict[str, str] = {}

@@ -69,7 +69,10 @@ def _count_values(items: Iterable[ItemState]) -> Counter[str]:
 
 
 class ItemRecorder:
-    """`before`: the items of the last published crawl. `incremental`: leave out the records that it had already."""
+    """Turns the items of a crawl into records.
+
+    `before`: the items of the last published crawl. `incremental`: leave out the records that it had already.
+    """
 
     def __init__(self, extractor: Extractor, frontier: Frontier, before: ItemStates, *, incremental: bool) -> None:
         self._options = options = extractor.options

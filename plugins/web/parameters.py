@@ -19,7 +19,10 @@ _SHORT_NUMBER = re.compile(r"\d{0,9}")
 
 
 class ParameterFilter:
-    """`warn` gets a text for each name that is taken for a session."""
+    """Removes session and tracking parameters from links.
+
+    `warn` gets a text for each name that is taken for a session.
+    """
 
     def __init__(self, options: CrawlOptions, warn: Callable[[str], None]) -> None:
         self._ignored = options.ignore_parameters

@@ -98,7 +98,7 @@ def check_web_url(field: str, url: str) -> None:
 
 
 class CrawlScope:
-    """`sites`, `include`, `exclude`: patterns, in which * matches any text."""
+    """Decides which URLs belong to a crawl. `sites`, `include`, `exclude`: patterns, in which * matches any text."""
 
     def __init__(self, sites: Iterable[str], include: Iterable[str], exclude: Iterable[str]) -> None:
         self._sites = _compile_globs(site.lower().removeprefix("www.") for site in sites)

@@ -30,7 +30,10 @@ class Undecryptable(ValueError):
 
 
 class Cipher:
-    """`keys`: random, of at least 32 bytes. All of them decrypt. The last one encrypts, unless `plain` is set."""
+    """Encrypts and decrypts single values.
+
+    `keys`: random, of at least 32 bytes. All of them decrypt. The last one encrypts, unless `plain` is set.
+    """
 
     def __init__(self, keys: Sequence[bytes] = (), *, plain: bool = False) -> None:
         self.keys = tuple(keys)

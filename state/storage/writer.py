@@ -21,7 +21,9 @@ DurableCallback = Callable[[list[LogLocation]], None]
 
 
 class LogWriter:
-    """`submit_records` may be called from any thread. `done(locations)` runs on the writer's thread once the records
+    """Appends to the log on a thread of its own.
+
+    `submit_records` may be called from any thread. `done(locations)` runs on the writer's thread once the records
     are durable.
     """
 

@@ -99,7 +99,7 @@ def measure_run(fact: RunFact, errors: int) -> dict[str, float]:
 
 
 class PastRun(NamedTuple):
-    """`normal`: (metric, stream) -> value, if the user marked the run as normal."""
+    """A finished run with its anomalies. `normal`: (metric, stream) -> value, if the user marked the run as normal."""
 
     fact: RunFact
     anomalies: list[Anomaly]
@@ -107,7 +107,10 @@ class PastRun(NamedTuple):
 
 
 class PastRuns:
-    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `metrics`: its metrics."""
+    """The finished runs of one task, and what they predict.
+
+    `recent`: by id, oldest first. `last_good`: the last run that delivered its records. `metrics`: its metrics.
+    """
 
     def __init__(self, effective: EffectiveSpec) -> None:
         self.effective = effective

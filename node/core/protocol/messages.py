@@ -231,7 +231,7 @@ class RpcRequest(ReplicaMessage, frozen=True, array_like=True, tag="Call"):
 
 
 class RpcResponse(ReplicaMessage, frozen=True, array_like=True, tag="Answer"):
-    """`value`: the result if `ok`, otherwise a problem."""
+    """The answer to a call from another node. `value`: the result if `ok`, otherwise a problem."""
 
     id: int
     ok: bool

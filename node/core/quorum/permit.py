@@ -37,7 +37,7 @@ class _Permit:
 
 
 class RunPermits:
-    """`ttl`: how long slot leases last, in seconds."""
+    """The permits of the jobs that pause during a partition. `ttl`: how long slot leases last, in seconds."""
 
     def __init__(self, ttl: float) -> None:
         self.ttl = ttl

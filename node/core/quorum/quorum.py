@@ -29,7 +29,9 @@ MAX_TRIES = 8
 
 
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`ttl`: seconds that a slot's lease lasts. A shorter lease moves work sooner after a node has died, but needs
+    """The settings of majority leases.
+
+    `ttl`: seconds that a slot's lease lasts. A shorter lease moves work sooner after a node has died, but needs
     faster disks and networks. `stable_after`: seconds that the members must be unchanged before a new electorate is
     added.
     """
@@ -46,7 +48,10 @@ _decoder: "msgspec.msgpack.Decoder[VoterRecord]" = msgspec.msgpack.Decoder(Voter
 
 
 class QuorumLeases:
-    """`founded`: this node founds a new mesh, so it votes without hearing from other members first."""
+    """One node's part in all majority leases.
+
+    `founded`: this node founds a new mesh, so it votes without hearing from other members first.
+    """
 
     def __init__(
         self,

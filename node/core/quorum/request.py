@@ -35,7 +35,9 @@ class LeaseResult(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(eq=False)
 class VotingRound:
-    """`kind`: "take", "renew", "release" or "read". A take may choose a larger epoch and try again; a renewal keeps
+    """One round of voting on a lease.
+
+    `kind`: "take", "renew", "release" or "read". A take may choose a larger epoch and try again; a renewal keeps
     its token. `retries`: how often it has done so.
     """
 

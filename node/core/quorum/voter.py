@@ -17,7 +17,10 @@ from node.core.protocol.leases import (
 
 
 class Voter:
-    """`changed`: promises that must be on disk before any answer leaves."""
+    """Answers requests for votes, and remembers its promises.
+
+    `changed`: promises that must be on disk before any answer leaves.
+    """
 
     def __init__(self) -> None:
         self.promises: dict[str, Promise] = {}

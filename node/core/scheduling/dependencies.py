@@ -21,7 +21,10 @@ _TRIGGERED = "-000000-timed-after-"
 
 
 class UpstreamTask(msgspec.Struct, frozen=True):
-    """`run`, `finished_ms`: its last successful run, if it has one. `status`: its present state, for users."""
+    """A task that another one waits for.
+
+    `run`, `finished_ms`: its last successful run, if it has one. `status`: its present state, for users.
+    """
 
     name: str
     after: list[str]

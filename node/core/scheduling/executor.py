@@ -48,7 +48,9 @@ FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
 
 
 class _JobLease:
-    """`diverged`: the new steward knows a position from another execution of this job, and this execution's positions
+    """The lease of a job that this node runs.
+
+    `diverged`: the new steward knows a position from another execution of this job, and this execution's positions
     would set it back. This does not matter if the sink reports the position, because then all executions report the
     same one.
     """
@@ -79,7 +81,10 @@ class _JobLease:
 
 
 class _BundleLease(NamedTuple):
-    """`members`: the jobs that have not ended and have no lease of their own."""
+    """The lease that the jobs of a bundle share.
+
+    `members`: the jobs that have not ended and have no lease of their own.
+    """
 
     members: set[JobKey]
     owner: NodeId
@@ -92,7 +97,10 @@ class Credit(NamedTuple):
 
 
 class Executor:
-    """`steward_of(task)`: the steward of the task's slot, as far as this node knows; None if it has none."""
+    """Tracks the jobs that this node has leased, and reports on them.
+
+    `steward_of(task)`: the steward of the task's slot, as far as this node knows; None if it has none.
+    """
 
     def __init__(
         self,

@@ -55,7 +55,7 @@ NO_SINK_NODE = "none"
 
 
 class Leasing:
-    """`executor`: this node's executor."""
+    """Leases a steward's waiting work to executors. `executor`: this node's executor."""
 
     def __init__(self, scheduler: SchedulerState, executor: Executor, slot_leases: SlotLeases) -> None:
         self.scheduler = scheduler

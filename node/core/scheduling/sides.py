@@ -23,7 +23,10 @@ _NO_FOLDER = "?"
 
 
 class PluginUse(NamedTuple):
-    """`roots`: the names of those that a plugin uses with its options; None if that is unknown."""
+    """What one plugin of a task needs from a node.
+
+    `roots`: the names of those that a plugin uses with its options; None if that is unknown.
+    """
 
     roots: frozenset[str] | None = None
     runs_sql: bool = False

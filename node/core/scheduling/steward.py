@@ -57,7 +57,9 @@ LIVE_TASK_COST = 20
 
 
 class Steward:
-    """`sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`.
+    """Schedules the tasks in the slots that this node stewards.
+
+    `sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`.
     `captures_changes(name)`: the attribute of that name.
     """
 

@@ -33,7 +33,10 @@ class JobCall(msgspec.Struct, Generic[R_co]):
 
 
 class EraseResult(msgspec.Struct):
-    """`records`: how many were deleted. `remains`: the places in which the sink's own state still has a value."""
+    """The result of erasing records from a sink.
+
+    `records`: how many were deleted. `remains`: the places in which the sink's own state still has a value.
+    """
 
     records: int
     remains: list[str]

@@ -87,7 +87,7 @@ def check_pinned_release(release: ConnectorRelease) -> None:
 
 
 class ProgramRules(msgspec.Struct, frozen=True):
-    """`[exec]` of node.toml, and the `folder` with the environments."""
+    """The rules for the programs that tasks may run. `[exec]` of node.toml, and the `folder` with the environments."""
 
     folder: str = ""
     commands: dict[str, tuple[str, ...]] = {}

@@ -67,7 +67,10 @@ def _describe_state(differences: Sequence[RowDifference]) -> list[tuple[str, str
 
 @dataclass
 class _Candidate:
-    """`stale`: each column that has differed in every reading, with a side on which it has always had this hash."""
+    """A row that has differed, and is read again.
+
+    `stale`: each column that has differed in every reading, with a side on which it has always had this hash.
+    """
 
     differences: list[RowDifference]
     stale: set[tuple[str, int, int]]

@@ -20,7 +20,10 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
 class StepRunner:
-    """`done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them."""
+    """Runs the steps of a task.
+
+    `done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them.
+    """
 
     def __init__(self, plugins: JobPlugins, emit: Callable[[JobReport], None]) -> None:
         self._plugins = plugins

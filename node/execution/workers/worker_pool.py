@@ -85,7 +85,10 @@ _SERVING = MemoryScope("task", "(serving)")
 
 
 class _QueueKey(NamedTuple):
-    """`alone`: the jobs are suspects. They need an empty worker, and must not hold up the tenant's other jobs."""
+    """What the jobs in one queue have in common.
+
+    `alone`: the jobs are suspects. They need an empty worker, and must not hold up the tenant's other jobs.
+    """
 
     tenant: str
     scopes: Scopes

@@ -99,7 +99,7 @@ PROVIDER: Setting[OidcProvider | None] = Setting(
 
 
 class OidcClient:
-    """`ca_file`: certificates to trust in addition to the default ones."""
+    """A client for OpenID Connect providers. `ca_file`: certificates to trust in addition to the default ones."""
 
     def __init__(self, settings: MeshSettings, ca_file: Path | None) -> None:
         self._settings = settings

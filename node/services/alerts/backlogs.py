@@ -20,7 +20,10 @@ MEASURE_SECONDS = 10.0
 
 
 class BacklogWatcher:
-    """`open_task`: returns a task that this node stewards, or None. It may raise Refused."""
+    """Measures the backlogs of this steward's tasks.
+
+    `open_task`: returns a task that this node stewards, or None. It may raise Refused.
+    """
 
     def __init__(self, host: ServiceHost, open_task: Callable[[TaskId], LiveTask | None]) -> None:
         self._host = host

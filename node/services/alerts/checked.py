@@ -10,7 +10,7 @@ from sharding.ids import TaskId
 
 
 class CheckedTasks:
-    """`fresh`, `compared`: task -> its tenant."""
+    """The tasks that a scan has found fresh or equal to their source. `fresh`, `compared`: task -> its tenant."""
 
     def __init__(self) -> None:
         self.fresh: dict[TaskId, str] = {}

@@ -48,7 +48,10 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
 
 
 class AlertMessage(NamedTuple):
-    """`page`: the address of the web page. `repeat`: the receiver may have got this message already."""
+    """An alert as it is sent to one receiver.
+
+    `page`: the address of the web page. `repeat`: the receiver may have got this message already.
+    """
 
     alert: Alert
     receiver: str

@@ -43,7 +43,10 @@ RECENT_END_MS = 86_400_000
 
 
 class SymptomScanner:
-    """`groups`: the result of the last scan; None before the first. `notices`: its findings that raise no alert."""
+    """Scans this node and its tasks for symptoms.
+
+    `groups`: the result of the last scan; None before the first. `notices`: its findings that raise no alert.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

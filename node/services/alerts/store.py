@@ -77,7 +77,10 @@ class AlertLog(SharedRecords[AlertEntry]):
 
 
 class Acknowledgement(msgspec.Struct):
-    """`since`: the alert's `since`. If the alert fires again later, the acknowledgement no longer applies."""
+    """Records that a user has seen an alert.
+
+    `since`: the alert's `since`. If the alert fires again later, the acknowledgement no longer applies.
+    """
 
     since: datetime
     by: str

@@ -27,7 +27,9 @@ FAILED_SHARE_RUNS = 20
 
 
 class Symptom(NamedTuple):
-    """`weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for.
+    """One finding of a scan.
+
+    `weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for.
 
     Without `alerts`, it only appears in the overview. `alias`: a second name that a silence can match.
     """

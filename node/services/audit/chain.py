@@ -55,7 +55,10 @@ class LogTampered(Exception):
 
 
 class AuditChain:
-    """`keep`: seconds. The newest file is never removed. Use it in one thread at a time."""
+    """The files of one node's audit log.
+
+    `keep`: seconds. The newest file is never removed. Use it in one thread at a time.
+    """
 
     def __init__(self, folder: Path, keep: float) -> None:
         self._folder = folder

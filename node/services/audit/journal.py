@@ -80,7 +80,10 @@ class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
 
 @dataclass
 class _Allowance:
-    """`full_at`: when a whole burst is allowed again. `latest`: the last of the requests that were not recorded."""
+    """A token bucket that limits how many requests are recorded.
+
+    `full_at`: when a whole burst is allowed again. `latest`: the last of the requests that were not recorded.
+    """
 
     full_at: float = 0.0
     latest: AuditEntry | None = None
@@ -93,7 +96,10 @@ class _Allowance:
 
 
 class AuditJournal:
-    """`chain`: where the entries go. `waiting`: set while some entries are not yet on disk."""
+    """Records requests and changes in the audit log.
+
+    `chain`: where the entries go. `waiting`: set while some entries are not yet on disk.
+    """
 
     def __init__(self, chain: AuditChain) -> None:
         self.chain = chain

@@ -42,7 +42,7 @@ class DrillBackup(Call[BackupStatus], name="backup-drill"):
 
 
 class BackupService(Service):
-    """`shipper`: None if this node has no backup. `drill`: the last drill."""
+    """Writes and tests the backup of this node. `shipper`: None if this node has no backup. `drill`: the last drill."""
 
     tag = "backup"
 

@@ -34,8 +34,9 @@ MAX_QUEUED_BYTES = 32 << 20
 
 
 class BackupSeries:
-    """`copied`: the slots that the series holds in full. `objects`: slot -> the numbers of the objects with its facts.
+    """The series of backup objects that this node is writing.
 
+    `copied`: the slots that the series holds in full. `objects`: slot -> the numbers of the objects with its facts.
     `keys`: each object is also encrypted to these, for drills. They exist only in the memory of this process.
     """
 
@@ -50,7 +51,10 @@ class BackupSeries:
 
 
 class BackupShipper:
-    """`last`: the newest object in the store. `written`: bytes since the start. `peers`: see `BackupObject`."""
+    """Writes this node's changes to the backup.
+
+    `last`: the newest object in the store. `written`: bytes since the start. `peers`: see `BackupObject`.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

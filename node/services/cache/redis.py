@@ -19,7 +19,7 @@ CHECK_INTERVAL = 5.0
 
 
 class RedisLevel:
-    """`failure`: why Redis cannot be used; None while it works."""
+    """The level of the cache that is kept in Redis. `failure`: why Redis cannot be used; None while it works."""
 
     def __init__(self, store: StoreConfig) -> None:
         self._store = store

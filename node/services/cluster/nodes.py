@@ -142,7 +142,7 @@ class DrainNode(Call[NodeStatus], name="node-drain"):
 
 
 class NodeControl:
-    """`node`: an id, a unique id prefix, or a name."""
+    """Pauses, resumes, drains and forgets nodes. `node`: an id, a unique id prefix, or a name."""
 
     tag = "mesh"
 

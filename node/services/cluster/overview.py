@@ -49,7 +49,7 @@ class ReadRecordRates(Call[list[float]], name="history"):
 
 
 class ClusterOverview:
-    """`drain()`: the progress of this node's drain; None if it is not draining."""
+    """Gathers the status of all nodes. `drain()`: the progress of this node's drain; None if it is not draining."""
 
     def __init__(self, host: ServiceHost, drain: Callable[[], DrainProgress | None]) -> None:
         self._host = host

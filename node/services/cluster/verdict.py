@@ -17,7 +17,10 @@ from node.calls import TaskScan
 
 
 class _Check(NamedTuple):
-    """`rules`: those of the problems that it counts. `singular`, `plural`: what it says of the tasks."""
+    """One check of the verdict on the data.
+
+    `rules`: those of the problems that it counts. `singular`, `plural`: what it says of the tasks.
+    """
 
     title: str
     tone: VerdictTone

@@ -57,7 +57,10 @@ TaskSelection = dict[tuple[int, str], BitMap | None]
 
 
 class RowDifference(NamedTuple):
-    """`row`: None if only the store has it. `how`: empty if the compared columns are equal."""
+    """A row of a mirror, compared with the ledger.
+
+    `row`: None if only the store has it. `how`: empty if the compared columns are equal.
+    """
 
     id: str
     task: str

@@ -50,7 +50,10 @@ Values = Mapping[str, Any]
 
 
 class MirrorRow(NamedTuple):
-    """`values`: by column. `details`: builds a document's extra fields on demand; most rows are only compared."""
+    """One row that a mirror should have.
+
+    `values`: by column. `details`: builds a document's extra fields on demand; most rows are only compared.
+    """
 
     table: str
     values: Values

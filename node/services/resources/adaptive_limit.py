@@ -82,7 +82,10 @@ class Latencies:
 
 
 class AdaptiveLimit:
-    """`round`: the number of the current round. A request belongs to the round in which it began."""
+    """A limit on concurrent requests that adapts to the responses.
+
+    `round`: the number of the current round. A request belongs to the round in which it began.
+    """
 
     def __init__(self) -> None:
         self.round = 0

@@ -46,7 +46,10 @@ class GivePermit(RequestPermit, name="permit.give"):
 
 @dataclasses.dataclass
 class _Claim:
-    """`until`: when the claim expires unless renewed. `round`: the adaptive limit's round when the permit was given."""
+    """A claim on a concurrency permit.
+
+    `until`: when the claim expires unless renewed. `round`: the adaptive limit's round when the permit was given.
+    """
 
     until: float = 0.0
     round: int = -1

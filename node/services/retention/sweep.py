@@ -86,7 +86,10 @@ class ListTaskSupport(Call[list[TaskSupport]], name="sweep-support"):
 
 
 class Sweeper:
-    """`deleted`: kind of item -> how many this node has deleted."""
+    """Deletes what the rules of retention or an erasure select.
+
+    `deleted`: kind of item -> how many this node has deleted.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

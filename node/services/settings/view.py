@@ -18,7 +18,7 @@ UNKNOWN = "This version does not know the key."
 
 
 class SettingsView:
-    """`admin`: show private values too."""
+    """The settings as one caller may see them. `admin`: show private values too."""
 
     def __init__(self, host: ServiceHost, *, admin: bool) -> None:
         self._settings = host.settings

@@ -167,7 +167,10 @@ class Log(msgspec.Struct, kw_only=True):
 
 
 class Buffer:
-    """`used_bytes`: the size of all entries, and of the data that is not committed yet. Raises sqlite3.Error."""
+    """The commits that a site has not delivered yet.
+
+    `used_bytes`: the size of all entries, and of the data that is not committed yet. Raises sqlite3.Error.
+    """
 
     def __init__(self, folder: Path, cipher: Cipher) -> None:
         self._cipher = cipher

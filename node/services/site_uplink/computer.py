@@ -17,8 +17,9 @@ MARK_FILE = "upstream.mark"
 
 
 class ComputerMarks(msgspec.Struct, frozen=True):
-    """`path`: of the data directory. `addresses`: those of the network cards, which a cloned machine gets anew.
+    """What identifies the computer and the data directory of a site.
 
+    `path`: of the data directory. `addresses`: those of the network cards, which a cloned machine gets anew.
     `inode`: of `MARK_FILE`. `volume`: the folder that is mounted as the data directory, or as its parent.
     """
 

@@ -82,7 +82,10 @@ class Agent(Protocol):
 
 
 class DeliveryFailed(Exception):
-    """`blocked`: the delivery will fail until somebody acts. `sealed`: see `Backlog.sealed_error`."""
+    """A delivery to the main mesh has failed.
+
+    `blocked`: the delivery will fail until somebody acts. `sealed`: see `Backlog.sealed_error`.
+    """
 
     def __init__(self, text: str, code: str, *, blocked: bool = False, sealed: str = "") -> None:
         super().__init__(text)
@@ -110,7 +113,10 @@ class _Delivery:
 
 
 class Forwarder:
-    """`full_at`: when a shard last had to wait for room, in seconds since the epoch."""
+    """Buffers the commits of a site, and delivers them.
+
+    `full_at`: when a shard last had to wait for room, in seconds since the epoch.
+    """
 
     def __init__(self, host: ServiceHost, link: Link, agent: Agent) -> None:
         self._host = host

@@ -38,8 +38,9 @@ MAX_RETRY_AFTER = 3600.0
 
 
 class HttpsLink:
-    """`urls`: the nodes to try. `headers`: identify the site; None while the main mesh would not accept a delivery.
+    """A site's connection to the main mesh.
 
+    `urls`: the nodes to try. `headers`: identify the site; None while the main mesh would not accept a delivery.
     `proxy`: if it is empty, HTTPS_PROXY and NO_PROXY decide.
     """
 

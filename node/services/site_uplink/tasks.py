@@ -59,7 +59,10 @@ def _hash_definition(assignment: Assignment) -> str:
 
 
 class AssignedTasks:
-    """`save`: writes the state to disk. `announce`: passes it to the forwarder. `tasks`: the local tasks by id."""
+    """Keeps the local tasks of a site equal to its assignments.
+
+    `save`: writes the state to disk. `announce`: passes it to the forwarder. `tasks`: the local tasks by id.
+    """
 
     def __init__(
         self, host: ServiceHost, state: SiteState, save: Callable[[], None], announce: Callable[[], None]

@@ -158,7 +158,10 @@ def _list_replaced_specs(reader: TaskReader) -> list[tuple[int, bytes]]:
 
 
 class _Summary(NamedTuple):
-    """`versions`: the sum of all notices, by tenant. `incomplete`: tenants with a task that is not up to date here."""
+    """What is derived from the notices about all tasks.
+
+    `versions`: the sum of all notices, by tenant. `incomplete`: tenants with a task that is not up to date here.
+    """
 
     notices: Mapping[bytes, TaskNotice]
     versions: Counter[str]
@@ -166,7 +169,10 @@ class _Summary(NamedTuple):
 
 
 class TaskCatalog:
-    """`tasks`: by id. A task that cannot be fetched keeps its earlier state here."""
+    """This node's copy of all tasks with `sites`.
+
+    `tasks`: by id. A task that cannot be fetched keeps its earlier state here.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

@@ -37,7 +37,7 @@ _SITE = web.RequestKey("site", SiteRecord)
 
 @dataclasses.dataclass(slots=True)
 class TokenBucket:
-    """`full_at`: when the whole burst is allowed again."""
+    """Limits the rate of requests. `full_at`: when the whole burst is allowed again."""
 
     full_at: float = 0.0
 

@@ -40,7 +40,10 @@ log = get_logger(__name__)
 
 
 class SiteListener:
-    """`url`: where sites reach this node; "" while the port is closed. `error`: why it cannot be opened."""
+    """The HTTPS server for sites.
+
+    `url`: where sites reach this node; "" while the port is closed. `error`: why it cannot be opened.
+    """
 
     def __init__(self, host: ServiceHost, build_app: Callable[[], web.Application]) -> None:
         self._host = host

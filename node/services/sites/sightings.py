@@ -107,7 +107,10 @@ def _sanitize_text(text: str, limit: int) -> str:
 
 
 class SightingPage(msgspec.Struct):
-    """`url`: where sites reach the node, or "". `process`, `last`: for the next call. `more`: call again at once."""
+    """One page of the reports that a node has from sites.
+
+    `url`: where sites reach the node, or "". `process`, `last`: for the next call. `more`: call again at once.
+    """
 
     url: str
     process: str
@@ -139,7 +142,7 @@ class _Saved(msgspec.Struct):
 
 
 class Sightings:
-    """`open_port`: opens this node's port for sites, and returns its URL or ""."""
+    """The last report of each site. `open_port`: opens this node's port for sites, and returns its URL or ""."""
 
     def __init__(self, host: ServiceHost, open_port: Callable[[], Awaitable[str]]) -> None:
         self._host = host

@@ -34,7 +34,10 @@ class SubmitTerms(NamedTuple):
 
 
 class StoredTasks(msgspec.Struct):
-    """`created`: False if the tasks existed already. `level`: the number of disks that have them."""
+    """The result of storing a batch of tasks.
+
+    `created`: False if the tasks existed already. `level`: the number of disks that have them.
+    """
 
     created: bool
     level: int
@@ -59,7 +62,10 @@ def parse_member_key(key: str) -> tuple[str, int] | None:
 
 
 class GroupCommit:
-    """`write(terms, key, specs)`: creates the batch, and returns all its tasks."""
+    """Stores concurrent submits as one batch.
+
+    `write(terms, key, specs)`: creates the batch, and returns all its tasks.
+    """
 
     def __init__(self, write: Callable[[SubmitTerms, str, list[bytes]], Coroutine[Any, Any, StoredTasks]]) -> None:
         self._write = write

@@ -108,7 +108,7 @@ class ShardPage(msgspec.Struct):
 
 
 class ReadShards(TaskCall[ShardPage], name="shards"):
-    """`page`: the index of the first shard, and the index after the last."""
+    """Asks for one page of the shards of a run. `page`: the index of the first shard, and the index after the last."""
 
     run: str | None
     page: tuple[int, int]
@@ -116,7 +116,7 @@ class ReadShards(TaskCall[ShardPage], name="shards"):
 
 
 class NodeEligibility(msgspec.Struct):
-    """`reasons`: why the node cannot run the task."""
+    """Says whether a node can run a task. `reasons`: why the node cannot run the task."""
 
     id: NodeId
     name: str

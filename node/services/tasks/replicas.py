@@ -68,7 +68,10 @@ class FindSimilarNames(Call[list[str]], name="similar-names"):
 
 
 class TaskRef(NamedTuple):
-    """`text`: an id, a unique prefix of one, or a name. With a `tenant`, other tenants' tasks count as missing."""
+    """A task as a request names it.
+
+    `text`: an id, a unique prefix of one, or a name. With a `tenant`, other tenants' tasks count as missing.
+    """
 
     text: str
     tenant: str | None = None
@@ -90,7 +93,9 @@ READ_TASK: dict[str, Any] = {"role": "viewer", "scope": "tenant", "problems": (4
 
 
 class Replicas:
-    """`read` and `write` raise Refused: the replica's own, 404 if no replica knows the task, or 503 if some of them
+    """Sends a call about a task to its replicas.
+
+    `read` and `write` raise Refused: the replica's own, 404 if no replica knows the task, or 503 if some of them
     did not answer.
     """
 

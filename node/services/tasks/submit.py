@@ -95,7 +95,9 @@ class ConfirmStored(Call[bool], name="stored"):
 
 
 class Submitted(msgspec.Struct, kw_only=True):
-    """`ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
+    """The result of a submit.
+
+    `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
     or of `sinks`. `key`: the key for resending the request.
     """
 

@@ -28,7 +28,10 @@ MAX_NAMED = 5
 
 
 class TenantDeletions:
-    """`blocked`: tenant -> why this node cannot serve it. The folder of its predecessor is still in its place."""
+    """Deletes tenants with all that they own.
+
+    `blocked`: tenant -> why this node cannot serve it. The folder of its predecessor is still in its place.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

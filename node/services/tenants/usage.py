@@ -101,7 +101,7 @@ class ReadTenantUse(Call[NodeUse], name="tenant-use"):
 
 
 class UsageTracker:
-    """`answers`: the last answer of each live node."""
+    """Tracks what each tenant uses in the mesh. `answers`: the last answer of each live node."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host

@@ -40,7 +40,7 @@ REPAIR_RETRY_DELAY = 60.0
 
 
 class ArchivePage(TypedDict):
-    """`damaged`: (slot, batch, reason)."""
+    """The result of checking one page of the archive. `damaged`: (slot, batch, reason)."""
 
     next: tuple[int, str] | None
     rows: int
@@ -81,7 +81,7 @@ class RepairRow(Call[RowRepair], name="mend-archive"):
 
 
 class ArchiveCheck:
-    """`ask`: sends a call to another node. Raises NoAnswer, Refused."""
+    """Checks and repairs this node's archive. `ask`: sends a call to another node. Raises NoAnswer, Refused."""
 
     def __init__(
         self, core: Core, driver: CoreDriver, ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]]

@@ -65,7 +65,10 @@ class ListUnapplied(Call[list[LogGap]], name="verify-behind"):
 
 
 class LogRepair(TypedDict):
-    """`folded`: how many slots were compacted. `gone`: the file is out of the log."""
+    """The result of repairing a log file.
+
+    `folded`: how many slots were compacted. `gone`: the file is out of the log.
+    """
 
     folded: int
     gone: bool

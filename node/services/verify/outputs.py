@@ -59,7 +59,10 @@ class ReadHeads(Call[dict[int, dict[str, int]]], name="verify-heads"):
 
 
 class OutputPage(TypedDict):
-    """`skipped`: kind of sink that cannot be checked -> the names of the tasks on this page that write to one."""
+    """One page of the tasks whose outputs are verified.
+
+    `skipped`: kind of sink that cannot be checked -> the names of the tasks on this page that write to one.
+    """
 
     next: tuple[int, str, int] | None
     tasks: list[TaskOutputs]

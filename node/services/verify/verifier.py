@@ -84,7 +84,10 @@ class VerifyService(Service):
 
 
 class Verifier:
-    """`routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare."""
+    """Starts verifications of the mesh.
+
+    `routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare.
+    """
 
     def __init__(
         self, core: Core, driver: CoreDriver, registry: Registry, roots: FolderRoots, mirrors: Sequence[str] = ()
@@ -113,7 +116,9 @@ class Verifier:
 
 
 class _Verification:
-    """`_skipped`: nodes that did not or could not answer, and are not asked again. `_silent`: for the current stage,
+    """One verification in progress.
+
+    `_skipped`: nodes that did not or could not answer, and are not asked again. `_silent`: for the current stage,
     the slots for which each node gave no answer, and why.
     """
 

@@ -123,8 +123,9 @@ class CsvOptions(FileOptions, kw_only=True):
 
 
 class CsvDialect:
-    """`file_delimiter`: as in the file. `delimiter`: the one for Python's CSV reader. `skip`: lines above the header.
+    """How one CSV file is written.
 
+    `file_delimiter`: as in the file. `delimiter`: the one for Python's CSV reader. `skip`: lines above the header.
     `nulls`: the texts that mean null, as they come from the reader.
     """
 

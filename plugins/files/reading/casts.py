@@ -27,8 +27,9 @@ _SHORT_NUMBERS = {
 
 
 class Cast(NamedTuple):
-    """`parse(text)`: the value of a text; raises ValueError. `parse_all`: the same for a column, faster; or None.
+    """Converts texts to one type.
 
+    `parse(text)`: the value of a text; raises ValueError. `parse_all`: the same for a column, faster; or None.
     `is_standard`: the texts are not written in a special format.
     """
 

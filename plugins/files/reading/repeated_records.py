@@ -38,8 +38,9 @@ ChunkReader = Callable[[Segment], Generator[tuple[list[Record], int], None, None
 
 
 class FileSample(NamedTuple):
-    """`origin`: identifies the values that the file's path adds to its records. Records of two origins are never equal.
+    """The checksums of some records of a file.
 
+    `origin`: identifies the values that the file's path adds to its records. Records of two origins are never equal.
     `checksums`: None if they are not known for the whole file.
     """
 
@@ -48,7 +49,10 @@ class FileSample(NamedTuple):
 
 
 class Repetition(NamedTuple):
-    """`has_equal_records`: equal records were found in the file. Otherwise it could not be compared."""
+    """A file that may repeat records of earlier runs.
+
+    `has_equal_records`: equal records were found in the file. Otherwise it could not be compared.
+    """
 
     segment: Segment
     has_equal_records: bool

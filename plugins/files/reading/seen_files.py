@@ -23,8 +23,9 @@ OffsetToPosition = Callable[[InputFile, int], int | None]
 
 
 class UnreadSegments(NamedTuple):
-    """`new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
+    """The parts of the files that a run must read.
 
+    `new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
     `cut_files`: the names of the files whose last line was read before it was complete.
     `entry_ids`: for each file that begins with what a run has read, the id that it had then.
     `unverified_files`: the names of those among them that may have been edited, and have no checksum to tell.

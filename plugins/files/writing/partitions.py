@@ -90,7 +90,7 @@ def check_partition(partition_by: Sequence[str]) -> None:
 
 
 class Partitioner:
-    """`partition_by`: fields such as "country" or "sold:month"."""
+    """Chooses the partition folder of each record. `partition_by`: fields such as "country" or "sold:month"."""
 
     def __init__(self, partition_by: Sequence[str]) -> None:
         self._partition_by = partition_by

@@ -84,8 +84,9 @@ class PageSize(msgspec.Struct):
 
 
 class KeysetScan:
-    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
+    """Reads a relation with keyset pagination.
 
+    `order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
     `is_dense`: few rows between two positions fail `where`, so reading them in the order of the primary key is best.
     """
 

@@ -47,7 +47,9 @@ _JSON_LIST_REMEDY = "cast the JSON to a list first, as in CAST(tags AS TEXT[])"
 
 
 class BoundExpression(NamedTuple):
-    """`sql` reads the table `TABLE`. `guarded_sql` gives null for a row that fails.
+    """An expression whose types are checked.
+
+    `sql` reads the table `TABLE`. `guarded_sql` gives null for a row that fails.
 
     For the other rows it gives true or false if it is a condition, and otherwise a struct with the `value`.
     """

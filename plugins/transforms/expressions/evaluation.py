@@ -60,7 +60,10 @@ class Results(NamedTuple):
 
 
 class _Query(NamedTuple):
-    """`signature`: with the types that were guessed for nulls."""
+    """The expressions, bound to the types of one kind of batch.
+
+    `signature`: with the types that were guessed for nulls.
+    """
 
     signature: Signature
     expressions: list[BoundExpression]
