@@ -304,6 +304,16 @@ class SlotSize(msgspec.Struct, frozen=True):
 class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How far the copy of one table is.
 
+    A table is in one `phase`, which `begin_load`, `finish_load` and `stop` change:
+
+        pending   it gets no changes, and its load has not begun
+        loading   its rows are being read; if it is `live`, its earlier copy gets the changes meanwhile
+        live      its copy follows the log, and may be `altering`
+        stopped   it has a fault; a new load is tried later, unless it `waits`
+        dropped   the source no longer has it
+
+    The phase is stored as `status`, `load` and `live`, because nodes of version 3.0 read and write these fields.
+
     Attributes:
         version: The definition of the table, in a form that only the source understands.
         digest, refreshed: Those of its `TableRules`.
@@ -340,6 +350,40 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     min_rows: int = 0
     writes: int = 0
     altering: Literal["", "compatible", "incompatible"] = ""
+
+    @property
+    def phase(self) -> Literal["pending", "loading", "live", "stopped", "dropped"]:
+        """The state of the table."""
+        if self.status:
+            return self.status
+        if self.load:
+            return "loading"
+        return "live" if self.live else "pending"
+
+    def begin_load(self, load: str, *, stays_live: bool) -> None:
+        """Enter the phase "loading". `stays_live`: a copy that gets the changes may keep getting them."""
+        self._leave_phase(live=self.live and stays_live and self.altering != "incompatible")
+        self.load = load
+        self.records = 0
+
+    def finish_load(self) -> None:
+        """Enter the phase "live", because the loaded rows have replaced the copy."""
+        self._leave_phase(live=True)
+        self.refreshes = False
+        self.forget_counts()
+
+    def stop(self, phase: Literal["stopped", "dropped"]) -> None:
+        """Enter a phase in which the copy stays as it is."""
+        self._leave_phase(live=False)
+        self.status = phase
+
+    def _leave_phase(self, *, live: bool) -> None:
+        self.live = live
+        self.load = ""
+        self.ranges = None
+        self.status = ""
+        self.waits = False
+        self.altering = ""
 
     def forget_counts(self) -> None:
         """Note that a load has replaced the rows of the mirror."""

@@ -462,7 +462,7 @@ class LogFollower:
                 self._loads.cancel_load(name)
                 self._dropped.pop(name, None)
                 del tables[name]
-            elif tables[name].live and not (tables[name].load or self._stops.get_fault(name)):
+            elif tables[name].phase == "live" and not self._stops.get_fault(name):
                 self._dropped.setdefault(name, self._latest_end)
             elif tables[name].status != "dropped":
                 await self._stop_table(name, "dropped", _DROPPED_EARLY)
@@ -596,16 +596,10 @@ class LogFollower:
             await self._stop_table(name, "stopped", problem)
             return
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
-        state.live = state.live and reload.compatible and not (info.keyless or state.altering == "incompatible")
-        state.altering = ""
+        state.begin_load(load, stays_live=reload.compatible and not info.keyless)
         self._interrupted.discard(name)
-        state.load = load
-        state.ranges = None
-        state.status = ""
         state.reason = state.reason if state.code else reload.reason
-        state.waits = False
         state.refreshes = state.refreshes or reload.refreshes
-        state.records = 0
         self._loads.add_load(name, state, keyless=info.keyless)
         self._stops.record_load(name)
         if self._task.mirrors or has_rows:
@@ -623,14 +617,9 @@ class LogFollower:
         if (state.status, state.reason) != (status, reason):
             is_repeated = bool(state.code) and state.reason == reason
             self._loads.cancel_load(name)
-            state.live = False
-            state.altering = ""
-            state.load = ""
-            state.ranges = None
-            state.status = status
+            state.stop(status)
             state.reason = reason
             state.code = code
-            state.waits = False
             self._urgent = True
             if not (is_repeated or code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
                 await self._source.context.alert(format_stop_alert(name, reason), critical=status == "stopped")
@@ -652,7 +641,7 @@ class LogFollower:
 
     async def _reload_emptied_copies(self, names: Sequence[str]) -> None:
         tables = self._position.tables
-        names = [name for name in names if tables[name].live and not (tables[name].load or name in self._dropped)]
+        names = [name for name in names if tables[name].phase == "live" and name not in self._dropped]
         if self._task.counter is not None:
             load = _create_load_id()
             for name in await self._task.counter.find_emptied_copies(tables, names):
@@ -684,11 +673,7 @@ class LogFollower:
             if self._task.mirrors:
                 self._add_action(name, "swap", state.load)
             self._loads.cancel_load(name)
-            state.live = True
-            state.load = ""
-            state.refreshes = False
-            state.forget_counts()
-            state.ranges = None
+            state.finish_load()
             state.reason = ""
             state.code = ""
         return bool(names)
@@ -703,7 +688,7 @@ class LogFollower:
         renames = Renames(columns=tuple(alteration.renamed.items()))
         if state is None or await self._stop_unmasked_table(name, state, renames):
             return
-        if not (state.live or state.load) or (state.live and self._stops.get_fault(name)):
+        if state.phase not in ("loading", "live") or (state.live and self._stops.get_fault(name)):
             return
         if {*CHANGE_FIELDS}.intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
             await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))
@@ -731,12 +716,7 @@ class LogFollower:
         old = alter.table
         new = alter.alteration.new_name
         is_free = new not in tables and self._selects_table(new)
-        if (
-            is_free
-            and tables[old].live
-            and not (tables[old].load or tables[old].altering)
-            and self._task.may_rename(old, new)
-        ):
+        if is_free and tables[old].phase == "live" and not tables[old].altering and self._task.may_rename(old, new):
             self._dropped.pop(old, None)
             tables[new] = replace(tables.pop(old), altering="incompatible")
             tables[new].forget_counts()  # the last changes are counted under its old name

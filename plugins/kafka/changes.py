@@ -259,12 +259,12 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         self._partitions = len(offsets)
         if state is not None and state.load and state.ranges is not None:
             return {"load": state.load, "offsets": offsets}
-        return {"offsets": offsets if state is not None and state.live and not state.load else []}
+        return {"offsets": offsets if state is not None and state.phase == "live" else []}
 
     def has_reached(self, position: Any, end: Any) -> bool:
         """An end that will never be read counts as reached: that of a stopped table, or of an abandoned load."""
         state = self._position.tables.get(self._topic)
-        if state is None or not (state.live or state.load):
+        if state is None or state.phase not in ("loading", "live"):
             return True
         if end.get("load") not in (None, position.get("load")):
             return bool(end["load"] != state.load)
@@ -273,7 +273,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         state = self._position.tables.get(self._topic)
         is_preparing = state is not None and state.load and state.ranges != []
-        if state is None or is_preparing or not (state.live or state.load):
+        if state is None or is_preparing or state.phase not in ("loading", "live"):
             await asyncio.sleep(timeout)
             return (), 0
         if state.load and state.load != self._log.load:

@@ -609,7 +609,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     def _may_alter(self, table: str) -> bool:
         """Check whether the copy of a table is up to date, and follows its definition without a load."""
         state = self._states.get(table)
-        return state is not None and state.live and not state.load and self._changes.may_alter(table)
+        return state is not None and state.phase == "live" and self._changes.may_alter(table)
 
     def _is_altered_in_place(self, oid: int, name: str) -> bool:
         return (oid, name) not in self._dropped and self._may_alter(name)

@@ -108,7 +108,7 @@ class Subject:
 
         def is_settled() -> bool:
             state = self.table_state
-            return state is not None and bool(state.status or not state.load)
+            return state is not None and state.phase != "loading"
 
         await self._wait_for_task(is_settled, LOAD_SECONDS)
         if (state := self.table_state) is None:
