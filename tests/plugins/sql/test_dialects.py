@@ -19,6 +19,8 @@ from tests.plugins.sqlite.test_sink import R1, commit_rows
 
 MODULE = """
 import abc, operator
+from plugins import row_security
+from plugins.definitions import Definitions
 from plugins.sql.database import Database
 from plugins.sql.legacy_dialect import ROLES
 from plugins.sqlite.dialect import Sqlite
