@@ -14,6 +14,7 @@ import pyarrow as pa
 from msgspec.msgpack import Ext
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError
+from collect_node.plugin.arrow import serialize_table
 from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
 from plugins.encoding.encoded import EncodedBatch
 from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, check_value_count, weigh_packed_records, weigh_table
@@ -39,7 +40,7 @@ def encode_batch(batch: Batch) -> EncodedBatch:
     records = batch.records
     table = _decode_dictionaries(records.table) if isinstance(records, Columns) else None
     is_arrow = table is not None and table.num_columns > 0 and not _has_expanding_type(table.schema)
-    raw = _write_table(table) if is_arrow else _write_records(records)
+    raw = serialize_table(table) if is_arrow else _write_records(records)
     data = _CODEC.compress(raw, asbytes=True)
     announces = batch.start == batch.end
     return EncodedBatch(batch.stream, batch.schema, batch.change, announces, is_arrow, len(raw), data, batch.removes)
@@ -148,13 +149,6 @@ def _has_expanding_type(schema: pa.Schema) -> bool:
         return str(kind).startswith(_EXPANDING_TYPES)
 
     return any(map(is_expanding, schema.types))
-
-
-def _write_table(table: pa.Table) -> pa.Buffer:
-    stream = pa.BufferOutputStream()
-    with pa.ipc.new_stream(stream, table.schema) as writer:
-        writer.write_table(table)
-    return stream.getvalue()
 
 
 def _read_table(raw: pa.Buffer) -> pa.Table:
