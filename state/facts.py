@@ -25,6 +25,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 import xxhash
 
+from collect_node.plugin.faults import Fault
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -277,7 +278,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     load_ms: see `PluginContext.load_time`.
     loaded: set once only the steps remain. A retry of the steps has the load of the run that it retries.
     upstream: if `after` has started the run: the name of each upstream task -> its last successful run.
-    error_code: the code of the failure that `error` describes.
+    error_code: the code of the failure that `error` describes. fault: that failure as a value.
     fingerprint: of the definition with which the run began; see `EffectiveSpec.compute_fingerprint`.
     spec: that definition, while the run is open. The next steward continues with it, even if the task was edited.
         Both are empty for the definition that was submitted.
@@ -307,6 +308,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     error_code: str = ""
     fingerprint: str = ""
     spec: bytes = b""
+    fault: Fault | None = None
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):
@@ -390,6 +392,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     copied: Totals | None = None
     together: bool = False
     has_triggers: bool = False
+    fault: Fault | None = None
 
 
 class StreamState(Fact, frozen=True, array_like=True):
@@ -427,7 +430,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):
-    """A running shard. position: what its sink has committed. error, code: from the last attempt."""
+    """A running shard. position: what its sink has committed. error, code, fault: from the last attempt."""
 
     token: Token
     state: str
@@ -441,6 +444,7 @@ class ShardProgress(Fact, frozen=True, array_like=True):
     retry_ms: Millis = 0
     max_cursor: Any = None
     spent: StageTimes = ()
+    fault: Fault | None = None
 
 
 class RunProgress(Fact, frozen=True, array_like=True):
@@ -462,6 +466,7 @@ class EndedShard(Fact, frozen=True, array_like=True):
     max_cursor: Any = None
     at_ms: Millis = 0
     spent: StageTimes = ()
+    fault: Fault | None = None
 
 
 class FinishedShards(Fact, frozen=True, array_like=True):

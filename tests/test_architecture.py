@@ -10,11 +10,15 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import get_type_hints
+from typing import TypeGuard, get_type_hints
 
 import pytest
 
 from collect_node.plugin import Sink, Source, Transform
+from collect_node.plugin.remedies import TASK_WORDING
+from node.cli.copy.messages import STREAM_WORDING
+from node.cli.diff.addresses import DIFF_WORDING
+from node.cli.migrate.session import MIGRATION_WORDING
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
 
@@ -47,7 +51,7 @@ LAYERS = {
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
-        "xxhash",
+        "xxhash", "collect_node.plugin.faults",
     ),
     "plugins": (
         "collect_node",
@@ -435,3 +439,77 @@ def test_the_node_does_not_name_a_later_system(system: bytes) -> None:
     """A system describes itself in `plugins/NAME/system.py`, so a new warehouse needs no change to the node."""
     files = [path for path in (ROOT / "node").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
     assert [format_path(path) for path in files if system in path.read_bytes().lower()] == []
+
+
+def list_texts(product: SyntaxNodes) -> list[tuple[Path, str]]:
+    """List the string literals, except for docstrings and the descriptions of options."""
+    prose = {node.value for _, node in product if isinstance(node, ast.Expr)}
+    prose |= {node.args[0] for _, node in product if is_call(node, "about") and node.args}
+    return [
+        (path, node.value)
+        for path, node in product
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in prose
+    ]
+
+
+def is_call(node: ast.AST, *names: str) -> TypeGuard[ast.Call]:
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in names
+
+
+def test_no_plugin_spells_a_command(product: SyntaxNodes) -> None:
+    """A plugin does not know its user's interface. It names an action of `collect_node.plugin.remedies`."""
+    command = re.compile(r"`collect\b|--(full-refresh|reload|accept-|set |key\b|table\b)")
+    wrong = [
+        f"{format_path(path)}: {text}"
+        for path, text in list_texts(product)
+        if command.search(text) and format_path(path).startswith(("plugins", "collect_node/plugin/"))
+        if path.name not in ("remedies.py", "faults.py")
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_each_phrase_has_words_and_each_template_has_a_phrase(product: SyntaxNodes) -> None:
+    """A misspelt name would leave a gap in a message, or give a command the words of a task."""
+    calls = [node for _, node in product if is_call(node, "Phrase", "SetOption")]
+    phrases = [
+        (call.args[0].value, len(call.args) > 1 or is_call(call, "SetOption"))
+        for call in calls
+        if isinstance(call.args[0], ast.Constant)
+    ]
+    assert {name for name, has_text in phrases if not has_text} <= TASK_WORDING.keys()
+    actions = {"rerun", "run", "full-refresh", "accept-sink", "set"}
+    assert {*TASK_WORDING, *STREAM_WORDING, *DIFF_WORDING, *MIGRATION_WORDING} - dict(phrases).keys() == actions
+
+
+def find_searched_phrase(node: ast.AST) -> str:
+    match node:
+        case ast.Compare(ast.Constant(str(text)), [ast.In() | ast.NotIn()]):
+            return text
+        case ast.Call(ast.Attribute(_, method), [ast.Constant(str(text)), *_]) if method in SEARCH_METHODS:
+            return max(re.findall(r"[A-Za-z `-]+", text), key=len, default="")
+    return ""
+
+
+SEARCH_METHODS = {
+    "compile", "endswith", "findall", "fullmatch", "match", "partition", "removeprefix", "removesuffix", "replace",
+    "rpartition", "search", "split", "startswith", "sub",
+}  # fmt: skip
+FOREIGN_PHRASES = {
+    " does not exist", "certificate verify failed", "verify failed", "no such table",
+    "out of range", "value in", "zero date", "Connect to ",
+}  # fmt: skip
+"""These are searched in the messages of a database or a library. Some message of ours happens to have them too."""
+SEARCHED_NOTICES = {
+    " and publishing", " was added as ", "as null", "not above the cursor", "not in the manifest", "still committing",
+    "the source keeps its log", "the source went back",
+}  # fmt: skip
+"""Warnings, findings and status lines have no value beside their text yet. Do not add to this list."""
+
+
+def test_no_code_searches_our_own_messages(product: SyntaxNodes) -> None:
+    """Read the `Fault` of an error. A phrase counts as ours if the product has it more often than it searches it."""
+    phrases = Counter(phrase for _, node in product if (phrase := find_searched_phrase(node)))
+    texts = "\n".join(text for _, text in list_texts(product))
+    sentences = {phrase for phrase in phrases if re.search(r"[a-z]{2} [a-z]{2}|--[a-z]+-", phrase)}
+    ours = {phrase for phrase in sentences if texts.count(phrase) > phrases[phrase]}
+    assert not sorted(ours - FOREIGN_PHRASES - SEARCHED_NOTICES)

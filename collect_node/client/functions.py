@@ -26,7 +26,7 @@ from collect_node.platform.sockets import PrivateListener, connect_privately, cr
 from collect_node.plugin.functions import (
     LIBRARY_FOLDERS,
     SOCKET_SUFFIX,
-    Fault,
+    FunctionFault,
     InvalidFunction,
     LocalFunction,
     receive_message,
@@ -94,7 +94,7 @@ def _answer_request(connection: socket.socket, function: LocalFunction, argument
         else:
             send_message(connection, function.call_with_table(argument))
     except BaseException as error:  # noqa: BLE001 -- without an answer, the copy would wait for ever
-        fault = Fault(
+        fault = FunctionFault(
             summary=f"calling {function.name} raised {type(error).__name__}", detail=str(error), is_fatal=True
         )
         send_message(connection, [fault] if function.takes == "row" else fault)

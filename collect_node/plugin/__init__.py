@@ -12,7 +12,8 @@
     journal       decides commits and publications, for a sink that keeps its state in one document
     outdated      finds replayed records that are older than the stored rows
     context       what the node provides to a plugin
-    errors        what a plugin raises
+    errors        what a plugin raises; `remedies` has the actions that an error can offer
+    faults        an error as a value, as reports and the API carry it
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
     system        the URLs of your system, for commands, connections and the page

@@ -128,7 +128,7 @@ class Comparable(Capability):
         return StoredCopy(
             keeps_old_rows=copy.mode == "append" or (copy.mode == "upsert" and not copy.changes),
             merges_keys=copy.mode == "upsert",
-            repair_obstacle=obstacle and f"{obstacle}; to replace the copy, run `{self.context.refresh_command}`",
+            repair_obstacle=obstacle and f"{obstacle}; to replace the copy, {self.context.refresh}",
         )
 
     async def count_copy(self, copy: CopyContext) -> int | None:

@@ -25,6 +25,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from collect_node.plugin.faults import TABLE_STOPPED, Fault
 from collect_node.plugin.types import Schema, Type
 
 CHANGE = "_change"
@@ -324,6 +325,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         reason: Why it has this status, or why it is being loaded.
         code: That of the error that has stopped it; "" if the catalogue shows the problem. The code and the reason stay
             while a new load tries whether the cause is gone.
+        fault: That error as a value.
         waits: It stays stopped until the user asks for a new load, or its definition or its rules change.
         records: The rows and changes that were read since its last load began.
         count: The rows of its mirror at this checkpoint, unless others have changed it. None: they are unknown.
@@ -344,6 +346,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: Literal["", "stopped", "dropped"] = ""
     reason: str = ""
     code: str = ""
+    fault: Fault | None = None
     waits: bool = False
     records: int = 0
     count: RowCount | None = None
@@ -402,15 +405,9 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         return f"{self.reason} (a new load is running)" if self.code and self.load else self.reason
 
 
-def format_stop_alert(table: str, reason: str) -> str:
-    """Word the alert about a stopped table. The node keeps such an alert for as long as the table is stopped."""
-    return f"table {table} is no longer followed: {reason}"
-
-
-def parse_stop_alert(text: str) -> str | None:
-    """Return the table that a text of `format_stop_alert` names; None for any other text."""
-    head, separator, _ = text.partition(" is no longer followed: ")
-    return head.removeprefix("table ") if separator and head.startswith("table ") else None
+def build_stop_alert(table: str, reason: str) -> tuple[str, Fault]:
+    """Return the text and the fault of the alert about a stopped table."""
+    return f"table {table} is no longer followed: {reason}", Fault(table=table, cause=TABLE_STOPPED)
 
 
 class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):

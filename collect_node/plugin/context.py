@@ -8,6 +8,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from collect_node.plugin.faults import NO_FAULT, Fault
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tree import Tree
 
 ValueT_co = TypeVar("ValueT_co", covariant=True)
@@ -46,14 +48,21 @@ class RaiseAlert(Protocol):
 
     `recurring`: each run raises it while its cause lasts, so it ends when a later run succeeds without it.
     `resolved`: the cause is gone, so end the alert with this text now.
+    `fault`: what the alert is about. With the cause `TABLE_STOPPED`, it lasts while that table is stopped.
     """
 
     async def __call__(
-        self, text: str, *, critical: bool = False, recurring: bool = False, resolved: bool = False
+        self,
+        text: str,
+        *,
+        critical: bool = False,
+        recurring: bool = False,
+        resolved: bool = False,
+        fault: Fault = NO_FAULT,
     ) -> None: ...
 
 
-async def _ignore_alert(text: str, **_: bool) -> None:
+async def _ignore_alert(text: str, **_: object) -> None:
     """Do nothing: only a node has alert receivers."""
 
 
@@ -264,7 +273,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
-        refresh_command: The command that replaces the copy of this task or stream, for the remedy in an error.
+        refresh: The remedy of replacing the copy of this task or stream, for an error or a warning.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
         is_run_reading: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
             read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source
@@ -314,7 +323,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
     report_writes: Callable[[WriteReport], None] = _ignore_notice
-    refresh_command: str = "collect run TASK --full-refresh"
+    refresh: Rerun = Rerun()
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
@@ -325,3 +334,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     password: RenewedSecret[str] | None = None
     aws_keys: RenewedSecret[AwsKeys] | None = None
     aws_catalogs: Sequence[str] | None = None
+
+    @property
+    def refresh_command(self) -> str:
+        """The command line of `refresh`, for plugins that were written for version 3.0.0."""
+        return self.refresh.command

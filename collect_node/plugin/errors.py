@@ -3,7 +3,11 @@
 import contextlib
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from collect_node.plugin.data import Position, Record
+from collect_node.plugin.faults import NO_FAULT, Fault
+from collect_node.plugin.remedies import Remedy, RemedyPart, Rerun, format_remedy
 
 
 class CollectError(Exception):
@@ -12,18 +16,28 @@ class CollectError(Exception):
     Args:
         message: What has failed.
         code: A short, stable word to filter errors by.
-        remedy: What the user can do about it. A caller that knows better can raise the `message` with another remedy.
+        remedy: What the user can do about it: a text, or the values of the module `remedies`.
+        fault: The `column` and the `cause`, if they are known. Unlike the message, they may leave a site.
 
     """
 
     code = "error"
+    remedy_parts: tuple[RemedyPart, ...] = ()
+    fault = NO_FAULT
 
-    def __init__(self, message: str, *, code: str | None = None, remedy: str = "") -> None:
-        separator = " " if str(message).endswith(".") else "; "
-        super().__init__(f"{message}{separator}{remedy}" if remedy else message)
+    def __init__(self, message: str, *, code: str | None = None, remedy: Remedy = "", fault: Fault = NO_FAULT) -> None:
         self.message = message
-        self.remedy = remedy
+        self.remedy_parts = remedy if isinstance(remedy, tuple) else (remedy,)
+        self.remedy = format_remedy(remedy)
         self.code = code or type(self).code
+        self.fault = fault
+        separator = " " if str(message).endswith(".") else "; "
+        super().__init__(f"{message}{separator}{self.remedy}" if self.remedy else message)
+
+    def to_fault(self) -> Fault:
+        """Return the error as a value. One that was raised on another node has its remedies in its `fault`."""
+        remedies = tuple(part.name for part in self.remedy_parts if not isinstance(part, str))
+        return replace(self.fault, code=self.code, remedies=remedies or self.fault.remedies)
 
 
 class Retryable(CollectError):
@@ -34,6 +48,7 @@ class Retryable(CollectError):
         after: Seconds to wait before the next attempt, instead of the delay of the policy.
         give_up_after: For a source that works, but asks the caller to come back later. The shard is then retried until
             it has made no progress for this many seconds, however many attempts that takes.
+        remedy: What the user can do if it lasts.
         code: A short, stable word to filter errors by.
 
     """
@@ -41,9 +56,15 @@ class Retryable(CollectError):
     code = "retryable"
 
     def __init__(
-        self, message: str, *, after: float | None = None, give_up_after: float | None = None, code: str | None = None
+        self,
+        message: str,
+        *,
+        after: float | None = None,
+        give_up_after: float | None = None,
+        code: str | None = None,
+        remedy: Remedy = "",
     ) -> None:
-        super().__init__(message, code=code)
+        super().__init__(message, code=code, remedy=remedy)
         self.after = after
         self.give_up_after = give_up_after
 
@@ -65,14 +86,30 @@ class TableError(Permanent):
         message: What has failed.
         code: A short, stable word to filter errors by.
         remedy: What the user can do about it. If that is a full refresh, a table that has a copy waits for it.
+        fault: As for `CollectError`.
 
     """
 
     code = "table"
 
-    def __init__(self, table: str, message: str, *, code: str | None = None, remedy: str = "") -> None:
-        super().__init__(message, code=code, remedy=remedy)
+    def __init__(
+        self, table: str, message: str, *, code: str | None = None, remedy: Remedy = "", fault: Fault = NO_FAULT
+    ) -> None:
+        super().__init__(message, code=code, remedy=remedy, fault=replace(fault, table=table))
         self.table = table
+
+    @classmethod
+    def from_error(cls, table: str, error: CollectError) -> "TableError":
+        """Blame a table for another error."""
+        return cls(table, error.message, code=error.code, remedy=error.remedy_parts, fault=error.fault)
+
+    def narrow(self, *, at_site: bool = False) -> "TableError":
+        """Return the error as it is shown beside its stopped table: a full refresh need load only that one."""
+        remedy = tuple(
+            part.narrow(self.table, at_site=at_site) if isinstance(part, Rerun) else part for part in self.remedy_parts
+        )
+        message = str(self.message).removeprefix(f"table {self.table}: ")
+        return TableError(self.table, message, code=self.code, remedy=remedy, fault=self.fault)
 
 
 READ_ONLY = "server-read-only"
@@ -100,7 +137,7 @@ def _convert_to_table_error(table: str) -> Iterator[None]:
     except Permanent as error:
         if isinstance(error, TableError) or error.code in SHARED_CODES:
             raise
-        raise TableError(table, error.message, code=error.code, remedy=error.remedy) from error
+        raise TableError.from_error(table, error) from error
 
 
 class DestinationNames:

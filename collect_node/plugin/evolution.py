@@ -26,7 +26,6 @@ spelling is stored unreported.
 """
 
 import contextlib
-import json
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from decimal import Decimal
@@ -41,6 +40,7 @@ from collect_node.plugin.data import Batch, Columns, Record
 from collect_node.plugin.duplicate_keys import parses_json_text, report_duplicate_keys
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
+from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -61,7 +61,6 @@ MAX_FIELDS = 5000
 _ZERO_DATE = "a zero date was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
-_NULL_REMEDY = " in the source"
 _KEY_REMEDY = "make the column text, or cast the field with the transform `fields` if the spelling does not matter"
 RESPELLED_KEY = f"a text key was stored in another spelling, so two keys may have become one; {_KEY_REMEDY}"
 
@@ -79,8 +78,7 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
 
 def describe_null_text(text: str) -> str:
     """Say that a marker such as NA was taken for null, although the source does not declare it."""
-    declared = json.dumps([text])
-    return f"the text {text} was stored as null; if it marks a missing value, set null = {declared}{_NULL_REMEDY}"
+    return f"the text {text} was stored as null; if it marks a missing value, {SetOption('source.null', [text])}"
 
 
 def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
@@ -231,6 +229,7 @@ class SchemaEvolution:
         self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
+        self._null_reasons: set[str] = set()
         self.schema = stored
         """The columns that the destination needs. It is the same object until they change."""
 
@@ -346,7 +345,7 @@ class SchemaEvolution:
 
     def _report_changed_values(self) -> None:
         for (name, reason), count in self._changed_values.items():
-            self._context.count_changed_values(TYPED_COLUMNS if reason.endswith(_NULL_REMEDY) else name, reason, count)
+            self._context.count_changed_values(TYPED_COLUMNS if reason in self._null_reasons else name, reason, count)
 
     def _find_missing_columns(self, names: Collection[str]) -> list[str]:
         """Return the NOT NULL columns of the sink's own making that the fields do not fill."""
@@ -393,11 +392,15 @@ class SchemaEvolution:
         if types.widen_type(column.type, wanted.type) is None:
             key = field.name if field.name.isascii() and field.name.isidentifier() else to_json(field.name).decode()
             shared = "convert it at all sites with the transform `fields`, and write to a new table"
-            refresh = shared if self._context.site else f"run `{self._context.refresh_command}`"
+            refresh = shared if self._context.site else self._context.refresh
             raise Permanent(
                 f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}.",
-                remedy=f"To replace the copy with the new type, {refresh}. To collect it again "
-                f'with the old type, add the transform `fields` with types = {{ {key} = "{column.type}" }}',
+                remedy=(
+                    "To replace the copy with the new type, ",
+                    refresh,
+                    ". To collect it again with the old type, ",
+                    f'add the transform `fields` with types = {{ {key} = "{column.type}" }}',
+                ),
                 code="schema-changed",
             )
         self._widen_column(column, wanted)
@@ -555,7 +558,8 @@ class SchemaEvolution:
 
     def _count_null_texts(self, column: Field, text: str, count: int) -> None:
         if text:  # an empty field is how CSV writes null
-            self._count_changed_values(column, describe_null_text(text), count)
+            self._null_reasons.add(reason := describe_null_text(text))
+            self._count_changed_values(column, reason, count)
 
     def _count_changed_values(self, column: Field, reason: str, count: int) -> None:
         if count:

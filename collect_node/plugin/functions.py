@@ -53,7 +53,7 @@ class InvalidFunction(ValueError):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Fault:
+class FunctionFault:
     """Why a call has no result.
 
     Attributes:
@@ -72,7 +72,7 @@ class _MessageCodec(ValueCodec):
     """Also encodes faults and Arrow tables."""
 
     def pack_other(self, value: Any) -> Any:
-        if isinstance(value, Fault):
+        if isinstance(value, FunctionFault):
             return Ext(_FAULT, self.encode(vars(value)))
         if hasattr(value, "__arrow_c_stream__"):
             from collect_node.plugin.arrow import serialize_table
@@ -85,7 +85,7 @@ class _MessageCodec(ValueCodec):
             import pyarrow as pa
 
             return pa.ipc.open_stream(bytes(data)).read_all()
-        return Fault(**self.decode(data)) if code == _FAULT else super().unpack_value(code, data)
+        return FunctionFault(**self.decode(data)) if code == _FAULT else super().unpack_value(code, data)
 
 
 def send_message(connection: socket.socket, message: Any) -> None:
@@ -100,7 +100,7 @@ def receive_message(connection: socket.socket) -> Any:
         return _MessageCodec().decode(stream.read())
 
 
-def describe_exception(error: BaseException, subject: str, *, is_fatal: bool = False) -> Fault:
+def describe_exception(error: BaseException, subject: str, *, is_fatal: bool = False) -> FunctionFault:
     """Describe an exception of the user's code by its innermost line that is not part of a library."""
     frames = [frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.filename != __file__]
     own = [frame for frame in frames if not _is_library_file(frame.filename)] or frames[:1]
@@ -111,7 +111,7 @@ def describe_exception(error: BaseException, subject: str, *, is_fatal: bool = F
         hint = f" ({_TABLE_HINT})"
     elif isinstance(error, TypeError) and "'decimal.Decimal'" in detail and "'float'" in detail:
         hint = f" ({_DECIMAL_HINT})"
-    return Fault(
+    return FunctionFault(
         summary=f"{subject} raised {type(error).__name__}{place}{hint}",
         detail=detail,
         is_fatal=is_fatal or isinstance(error, _FATAL_ERRORS),
@@ -171,16 +171,16 @@ class LocalFunction:
             return "row"
         return "table" if match[1] == "Table" else "record batch"
 
-    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | Fault]:
+    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | FunctionFault]:
         """Return what becomes of each row. The list ends at a fatal fault. The given rows stay as they are."""
-        outcomes: list[list[Record] | Fault] = []
+        outcomes: list[list[Record] | FunctionFault] = []
         for row in rows:
             outcomes.append(outcome := self._call_with_row(row))
-            if isinstance(outcome, Fault) and outcome.is_fatal:
+            if isinstance(outcome, FunctionFault) and outcome.is_fatal:
                 break
         return outcomes
 
-    def _call_with_row(self, row: Record) -> list[Record] | Fault:
+    def _call_with_row(self, row: Record) -> list[Record] | FunctionFault:
         argument = dict(row) if _STORABLE_CLASSES.issuperset(map(type, row.values())) else copy.deepcopy(row)
         try:
             result = self._function(argument)
@@ -189,13 +189,13 @@ class LocalFunction:
             # A generator may yield the same dict again, so each row is copied before the next one is made.
             return [_copy_row(item) for item in _iter_rows(result)]
         except InvalidFunction as error:
-            return Fault(summary=f"{self._label} {error}", is_fatal=True)
+            return FunctionFault(summary=f"{self._label} {error}", is_fatal=True)
         except _UnstorableValue as error:
-            return Fault(summary=f"{self._label} {error}")
+            return FunctionFault(summary=f"{self._label} {error}")
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
             return describe_exception(error, self.name)
 
-    def call_with_table(self, table: "pa.Table") -> "pa.Table | Fault | None":
+    def call_with_table(self, table: "pa.Table") -> "pa.Table | FunctionFault | None":
         """Return what becomes of a batch; None if the function drops it. Each fault is fatal."""
         import pyarrow as pa
 
@@ -212,7 +212,7 @@ class LocalFunction:
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
             return describe_exception(error, self.name, is_fatal=True)
         summary = f"{self._label} returned a {type(result).__name__}; return an Arrow table or record batch, or None"
-        return Fault(summary=summary, is_fatal=True)
+        return FunctionFault(summary=summary, is_fatal=True)
 
 
 def _returns_value(code: CodeType) -> bool:

@@ -51,13 +51,17 @@ Idle = Annotated[
 
 
 class OptionProblem(msgspec.Struct, frozen=True, kw_only=True):
-    """One error. `pointer`: JSON pointer below the plugin's options. `value`: what was given, "***" for a secret."""
+    """One error. `pointer`: JSON pointer below the plugin's options. `value`: what was given, "***" for a secret.
+
+    `code`: "missing" or "unknown" for such an option.
+    """
 
     pointer: str
     message: str
     value: Any = None
     allowed: Any = None
     remedy: str | None = None
+    code: str = ""
 
 
 class PluginUsage(msgspec.Struct, frozen=True):

@@ -4,6 +4,8 @@ from typing import Literal
 
 import msgspec
 
+from collect_node.plugin.faults import Fault
+
 ARGUMENTS_FROM_STDIN = "--arguments-from-stdin"
 """As the only argument of `collect`: read the arguments as a line of JSON, and stop when standard input closes."""
 STOP_TIMEOUT = 30.0
@@ -28,6 +30,7 @@ class CopyFailure(msgspec.Struct, kw_only=True):
 
     code: str
     message: str
+    fault: Fault | None = None
 
 
 class CopyResult(msgspec.Struct, kw_only=True):

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from collect_node.plugin.faults import Fault
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import SiteSummary
 
@@ -71,6 +72,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
+    - `fault`: `error` as a value. It is null if a node of version 3.0.0 has reported the error.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
     - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
       of this run.
@@ -97,6 +99,7 @@ class Run(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     sink_bytes_per_day: int | None = None
     sink_wait: str | None = None
+    fault: Fault | None = None
 
 
 def is_same_run(first: str, second: str) -> bool:
@@ -137,6 +140,7 @@ class StreamStatus(msgspec.Struct, kw_only=True):
     error: str | None = None
     warnings: list[str] = []
     label: str | None = None
+    fault: Fault | None = None
 
 
 class ChangeTable(msgspec.Struct):
@@ -149,6 +153,7 @@ class ChangeTable(msgspec.Struct):
     state: str
     reason: str | None = None
     code: str | None = None
+    fault: Fault | None = None
 
 
 class ChangeStatus(msgspec.Struct, kw_only=True):
@@ -224,6 +229,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `lag_records`: for a log of messages, about how many are not in the sinks yet. It is measured every ten seconds.
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
+      `last_fault`: that error as a value.
     - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
     - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
@@ -271,6 +277,7 @@ class Task(msgspec.Struct, kw_only=True):
     superseded_by: str | None = None
     status: str = ""
     copied_at: str | None = None
+    last_fault: Fault | None = None
 
 
 def explain_reload(ref: str) -> str:
@@ -366,13 +373,17 @@ class ResultPage(msgspec.Struct, kw_only=True):
 
 
 class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One invalid field of a request. `pointer` is its JSON pointer in the body. A secret `value` is shown as "***"."""
+    """One invalid field of a request. `pointer` is its JSON pointer in the body. A secret `value` is shown as "***".
+
+    `code`: a stable word for some kinds of errors, such as "missing" or "unknown" for an option of a plugin.
+    """
 
     pointer: str
     message: str
     value: Any = None
     allowed: Any = None
     remedy: str | None = None
+    code: str = ""
 
 
 class Problem(msgspec.Struct, kw_only=True):
@@ -423,6 +434,7 @@ class ErrorEntry(msgspec.Struct, kw_only=True):
     attempt: int = 0
     node: str | None = None
     retry_at: str | None = None
+    fault: Fault | None = None
 
 
 LogLevel = Literal["info", "warning", "error"]

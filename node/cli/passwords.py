@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from collect_node.platform.files import get_permissions
 from collect_node.plugin import System
+from collect_node.plugin.remedies import use_wording
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
 from node.cli.output import print_warning
@@ -401,21 +402,14 @@ def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, An
 
 
 def _complete_sftp(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
-    from node.cli.ssh import complete_sftp_login
+    from node.cli.ssh import SSH_VARIABLE_WORDING, complete_sftp_login
 
     user = unquote(match["user"] or "") or getpass.getuser()
     password = spec.password or unquote(match["password"] or "")
     given = ({"password": password} if password else {}) | spec.options.get("sftp", {})
     url = f"sftp://{quote(user, safe='')}@{spec.url[match.start('server') :]}"
-    try:
+    with use_wording(SSH_VARIABLE_WORDING):
         login = complete_sftp_login(url, given)
-    except UsageError as error:  # only `collect connections add` has these options
-        text = (
-            str(error)
-            .replace("add --ssh-host-key ", "set SSH_HOST_KEY=")
-            .replace("add --ssh-key ", "set SSH_KEY_FILE=")
-        )
-        raise UsageError(text.replace("--ssh-host-key", "SSH_HOST_KEY").replace("--ssh-key", "the key")) from None
     return replace(spec, url=url, password=None, options=spec.options | {"sftp": login})
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from collect_node.plugin import InvalidOption
+from collect_node.plugin.remedies import Phrase
 from collect_node.schema.connections import SshTunnel
 from node.cli.failures import CommandError, UsageError
 from node.cli.text_files import read_text_file
@@ -30,6 +31,18 @@ HOST_KEY_ALGORITHMS = ("ssh-ed25519", "ecdsa-sha2-*", "rsa-sha2-*")
 """A server may have a key of each type, and presents only one in a connection."""
 _SERVER = re.compile(r"(?:ssh://)?(?:(?P<user>[^:]+)@)?(?P<host>\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::(?P<port>[0-9]{1,5}))?")
 _PUBLIC_KEY = re.compile(r"\b(?:ssh|ecdsa|sk)-\S+ AAAA\S+")
+
+_KEY = Phrase("ssh-key", "--ssh-key")
+_ADD_KEY = Phrase("add-ssh-key", "add --ssh-key FILE")
+_HOST_KEY = Phrase("ssh-host-key", "--ssh-host-key")
+_ADD_HOST_KEY = Phrase("add-ssh-host-key", "add --ssh-host-key ")
+SSH_VARIABLE_WORDING = {
+    _KEY.name: "the key",
+    _ADD_KEY.name: "set SSH_KEY_FILE=FILE",
+    _HOST_KEY.name: "SSH_HOST_KEY",
+    _ADD_HOST_KEY.name: "set SSH_HOST_KEY=",
+}
+"""For the commands that lack these options, which only `collect connections add` has."""
 
 
 def build_ssh_tunnel(server: str | None, key_file: Path | None, host_key: str | None) -> SshTunnel | None:
@@ -88,7 +101,7 @@ def _ask_secret(variable: str, prompt: str) -> str:
 def _add_password(ssh: SshTunnel) -> SshTunnel:
     """The caller's default key is not a fallback, because a connection's key is stored on the nodes."""
     if not (password := _ask_secret("SSH_PASSWORD", f"SSH password for {ssh.user}@{ssh.host} (or use --ssh-key): ")):
-        raise UsageError("the SSH server needs a key or a password; add --ssh-key FILE, or set SSH_PASSWORD")
+        raise UsageError(f"the SSH server needs a key or a password; {_ADD_KEY}, or set SSH_PASSWORD")
     return replace(ssh, password=password)
 
 
@@ -96,7 +109,7 @@ def _add_private_key(ssh: SshTunnel, file: Path) -> SshTunnel:
     text = read_text_file(file, "the SSH key")
     passphrase = None
     if _PUBLIC_KEY.match(text):
-        raise UsageError(f"--ssh-key {file} is a public key; give the private key, whose name has no .pub")
+        raise UsageError(f"{_KEY} {file} is a public key; give the private key, whose name has no .pub")
     try:
         try:
             parse_private_key(text, None)
@@ -104,10 +117,10 @@ def _add_private_key(ssh: SshTunnel, file: Path) -> SshTunnel:
             if "Passphrase" not in str(error):
                 raise
             if not (passphrase := _ask_secret("SSH_PASSPHRASE", f"Passphrase for {file}: ")):
-                raise UsageError(f"--ssh-key {file} is encrypted; set SSH_PASSPHRASE, or use a terminal") from None
+                raise UsageError(f"{_KEY} {file} is encrypted; set SSH_PASSPHRASE, or use a terminal") from None
             parse_private_key(text, passphrase)
     except ValueError as error:
-        raise UsageError(f"--ssh-key {file}: {error}") from None
+        raise UsageError(f"{_KEY} {file}: {error}") from None
     return replace(ssh, private_key=text, passphrase=passphrase)
 
 
@@ -121,7 +134,7 @@ def _parse_given_keys(ssh: SshTunnel, given: str) -> "list[SSHKey]":
     try:
         return _match_known_hosts(ssh, text) or parse_host_keys(text)
     except ValueError as error:
-        raise UsageError(f"--ssh-host-key: {error}") from None
+        raise UsageError(f"{_HOST_KEY}: {error}") from None
 
 
 def _find_known_keys(ssh: SshTunnel) -> "list[SSHKey]":
@@ -150,7 +163,7 @@ def _confirm_host_key(ssh: SshTunnel) -> "SSHKey":
         raise CommandError(f"{label} has no host key of a supported type")
     text = f"{label} is not in known_hosts. Its {key.get_algorithm()} key has the fingerprint {key.get_fingerprint()}"
     if not sys.stdin.isatty():
-        raise UsageError(f"{text}; if its admin confirms that, add --ssh-host-key {key.get_fingerprint()}")
+        raise UsageError(f"{text}; if its admin confirms that, {_ADD_HOST_KEY}{key.get_fingerprint()}")
     print(f"T{text[1:]}.\nTrust this key? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("the host key was not confirmed, so nothing was changed")
@@ -172,5 +185,5 @@ def _fetch_host_key(ssh: SshTunnel, algorithm: str) -> "SSHKey | None":
     except asyncssh.KeyExchangeFailed:
         return None
     except (asyncssh.Error, OSError) as error:
-        remedy = "if only the nodes can reach it, give its public key with --ssh-host-key"
+        remedy = f"if only the nodes can reach it, give its public key with {_HOST_KEY}"
         raise CommandError(f"{explain_ssh_error(ssh, error)}; {remedy}") from None

@@ -44,7 +44,7 @@ def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None)
     if (position := find_change_position(task)) is None:
         return None
     tables = [
-        ChangeTable(name, state.shown_status or "loading", state.shown_reason or None, state.code or None)
+        ChangeTable(name, state.shown_status or "loading", state.shown_reason or None, state.code or None, state.fault)
         for name, state in sorted(position.tables.items())
         if state.status or state.load
     ]

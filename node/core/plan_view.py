@@ -17,6 +17,7 @@ def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
         cursor_field=stream.cursor_field or None,
         cursor=ordering.unwrap_cursor(stream.cursor),
         error=stream.error or None,
+        fault=stream.fault,
         warnings=[*stream.warnings],
         label=stream.label or None,
     )

@@ -14,7 +14,7 @@ from node.core.shard_view import ShardReader, ShardStatus
 from node.core.task_view import TaskReader, totals_to_records
 from node.spec.masks import conceal_cursor
 from state import merge
-from state.facts import StreamPlan, Totals, make_publish_key, split_shard_key
+from state.facts import RunFact, StreamPlan, Totals, make_publish_key, split_shard_key
 
 _Shards = dict[str, tuple[str, ShardStatus | None]]
 """Shard key -> its state and its last progress."""
@@ -40,7 +40,7 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
         if (plan := merge.pick_plan(runs[name])) is None:
             fact = merge.pick_run_fact(runs[name].facts)
             if failure is None and fact is not None and fact.state == "failed":
-                failure = fact.error
+                failure = fact
             continue
         if not plan.streams:
             break
@@ -59,10 +59,10 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
     return []
 
 
-def _mark_stream_failed(row: StreamStatus, error: str) -> StreamStatus:
+def _mark_stream_failed(row: StreamStatus, run: RunFact) -> StreamStatus:
     if row.state in ("skipped", "missing"):
         return row
-    return replace(row, state="failed", error=error, records=RecordCounts(), bytes=0)
+    return replace(row, state="failed", error=run.error, fault=run.fault, records=RecordCounts(), bytes=0)
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:
@@ -74,7 +74,8 @@ def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int)
     totals = functools.reduce(Totals.add, (status.totals for status in statuses), Totals())
     row.records = totals_to_records(totals)
     row.bytes = totals.bytes
-    row.error = next((status.error for status in statuses if status.error and status.state != "succeeded"), None)
+    if failed := next((status for status in statuses if status.error and status.state != "succeeded"), None):
+        row = replace(row, error=failed.error, fault=failed.fault)
     state, published = shards.get(make_publish_key(stream.name), ("", None))
     if state == "succeeded" and published is not None:
         row.state = "partial" if totals.dead else "succeeded"

@@ -10,6 +10,7 @@ import functools
 import msgspec
 
 from collect_node.plugin import ordering
+from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import (
     MAX_RECENT_RUNS,
     QUARANTINED,
@@ -175,7 +176,7 @@ class TaskReader:
         if self.desired.cancelled_at >= 0 and self.effective.starts_itself:
             return "cancelled", None
         if ended and not (self.desired.cancelled_at >= 0 and ended[0] == "failed"):
-            return ended
+            return ended[:2]
         return "cancelled", "cancelled before it ran" if not ended else None
 
     def get_last_run_state(self) -> str | None:
@@ -189,15 +190,15 @@ class TaskReader:
         failing = state != "paused" and self.live_task.recurring and self.get_last_run_state() == "failed"
         return FAILING if failing else state
 
-    def _find_last_outcome(self) -> tuple[str, str | None] | None:
+    def _find_last_outcome(self) -> tuple[str, str | None, Fault | None] | None:
         return next(filter(None, map(self._get_run_outcome, reversed(self._list_run_names()))), None)
 
-    def _get_run_outcome(self, name: str) -> tuple[str, str | None] | None:
-        """Return the state and error of a run; None if it has not ended."""
+    def _get_run_outcome(self, name: str) -> tuple[str, str | None, Fault | None] | None:
+        """Return the state, the error and the fault of a run; None if it has not ended."""
         if name == FIRST_RUN and (outcome := self.group.find_outcome(self.id.group_index)):
-            return outcome.group.state, None
+            return outcome.group.state, None, None
         fact = merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
-        return (fact.state, fact.error or None) if fact and fact.state in merge.TERMINAL else None
+        return (fact.state, fact.error or None, fact.fault) if fact and fact.state in merge.TERMINAL else None
 
     # ---- runs
 
@@ -294,6 +295,7 @@ class TaskReader:
             sink_wait=(totals.writes.wait or None) if totals.writes and state == "running" else None,
             error=error or None,
             error_code=(fact and fact.error_code) or None,
+            fault=fact.fault if fact else None,
         )
 
     def _list_held_names(self, run: str, totals: Totals) -> list[str]:
@@ -373,7 +375,7 @@ class TaskReader:
         state, reason = self.get_state()
         reason = explain_blocked_task(self.core, self.live_task) or reason
         spec = self.effective.spec
-        last_run, last_error = self._find_last_outcome() or (None, None)
+        last_run, last_error, last_fault = self._find_last_outcome() or (None, None, None)
         run = self.describe_current_run()
         forecast = self._build_forecast(run)
         if run and self.live_run and forecast and forecast.ends_in:
@@ -390,6 +392,7 @@ class TaskReader:
             reason=reason,
             last_run=last_run,
             last_error=last_error,
+            last_fault=last_fault,
             dead_letters=0 if self.facts is NO_FACTS else len(merge.collect_letter_ids(self.facts)),
             revision=self.desired.revision,
             created_at=format_timestamp(self.group.created_ms),
@@ -526,7 +529,7 @@ class TaskReader:
             elif run.error and not entries:
                 entries.append(
                     ErrorEntry(run=run.id, shard="", step="run", code="failed", reason=run.error, count=1,
-                               at=run.finished_at or format_timestamp(self.wall_ms))
+                               at=run.finished_at or format_timestamp(self.wall_ms), fault=run.fault)
                 )  # fmt: skip
         return [*entries, *self._group_dead_letters()]
 
@@ -536,7 +539,7 @@ class TaskReader:
         return ErrorEntry(
             run=run, shard=shard, step=step, code=status.code, reason=status.error, count=status.attempt,
             at=format_timestamp(status.at_ms), attempt=status.attempt, node=status.node or None,
-            retry_at=format_timestamp(retry_ms) if retry_ms else None,
+            retry_at=format_timestamp(retry_ms) if retry_ms else None, fault=status.fault,
         )  # fmt: skip
 
     def _group_dead_letters(self) -> list[ErrorEntry]:

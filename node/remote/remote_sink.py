@@ -146,9 +146,9 @@ class _SinkProxy:
         if (failure := reply.failure) is not None and failure.retryable:
             raise Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
         if failure is not None and failure.table:
-            raise TableError(failure.table, failure.error, code=failure.code)
+            raise TableError(failure.table, failure.error, code=failure.code, fault=failure.fault)
         if failure is not None:
-            raise Permanent(failure.error, code=failure.code)
+            raise Permanent(failure.error, code=failure.code, fault=failure.fault)
         if method == "write" and self.refuses_at_commit:
             self._sent |= current
         elif method in ("commit", "flush"):

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from collect_node.plugin.faults import Fault
 from node.calls import Call
 from node.core.protocol.jobs import Job
 
@@ -26,7 +27,7 @@ class OpenSession(Call[str], name="session.open"):
 class SessionOutput(msgspec.Struct, array_like=True):
     """What the job of a session has written since the last call.
 
-    `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
+    `is_full`: the next call must have no data. `error`, `code`, `fault`, `retryable`: of a job that `has_ended`.
     `is_paused`: the node of the session is paused, drained or stopping, so the caller should continue on another.
     `sealed_error`: for a site, which may not read the error; see `node.services.sites.sealed_errors`.
     """
@@ -39,6 +40,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
     retryable: bool = True
     is_paused: bool = False
     sealed_error: str = ""
+    fault: Fault | None = None
 
 
 class ExchangeSession(Call[SessionOutput], name="session.exchange"):

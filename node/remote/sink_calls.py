@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Comparable, Erasable, Flushable, Repairable, Sink, Verifiable
 from collect_node.plugin.capabilities import Capability
+from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
 from plugins.capabilities import CommitsAndPublishes, HasReferences, RunsSql
 from plugins.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
@@ -84,6 +85,7 @@ class SinkFailure(msgspec.Struct):
     after: float | None = None
     give_up_after: float | None = None
     table: str = ""
+    fault: Fault = NO_FAULT
 
 
 class SinkReply(msgspec.Struct):

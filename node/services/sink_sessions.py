@@ -222,7 +222,10 @@ class SessionService(Service):
             return SessionOutput(data, is_full=len(session.input) > 1, is_paused=self.host.core.executor.paused)
         self._close(session)
         error = report.error or ("" if report.state == "done" else "the job that writes to the sink was stopped")
-        return SessionOutput(data, has_ended=True, error=error, code=report.code, retryable=report.retryable)
+        fault = None if session.owner else report.fault  # a site learns nothing about the sinks of the main mesh
+        return SessionOutput(
+            data, has_ended=True, error=error, code=report.code, retryable=report.retryable, fault=fault
+        )
 
     @handles
     async def _close_session(self, call: CloseSession) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+from collect_node.plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
 from plugins.options.credential_names import Certainty, is_credential, rate_credential
@@ -53,7 +54,8 @@ def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProbl
     """Report a token in the HTTP address of a source or sink that has the option `params`, without repeating it."""
     for option in ("url", "path"):
         for name in list_url_credentials(table.get(option)):
-            remedy = f'run `collect secrets set NAME`, and move it to params = {{{name} = {{secret = "NAME"}}}}'
+            store = Phrase("new-secret", "run `collect secrets set NAME`")
+            remedy = f'{store}, and move it to params = {{{name} = {{secret = "NAME"}}}}'
             problems.add(f"{pointer}/{option}", f"has the credential {name} in clear text", remedy=remedy)
     parents = table.get("parent")
     for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):

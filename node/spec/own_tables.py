@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -33,7 +34,8 @@ _PLACE_OPTIONS = (
 def explain_own_tables(source: PluginTable) -> str:
     """Return the remedy for a sink that would write into the tables of this source."""
     if reads_all_schemas(source):
-        return 'choose another database, or read one schema, such as schema = "public", and write into another'
+        choice = Phrase("one-schema", 'read one schema, such as schema = "public"')
+        return f"choose another database, or {choice}, and write into another"
     return 'choose another database or schema, or other names, such as table = "copy_{stream}"'
 
 

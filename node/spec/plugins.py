@@ -15,6 +15,7 @@ from typing import Any
 
 from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import (
@@ -316,20 +317,27 @@ class PluginChecker:
                     remedy="use another folder",
                 )
             elif role == "source" and find_source_paths(folder, relative) == []:
+                place = f"; the root is {self._describe_root(root)} of the node that you submit to"
                 problems.add(
                     location,
-                    f"there is no such file in the root {root!r}",
+                    str(Phrase("no-file", f"there is no such file in the root {root!r}")),
                     value=path,
-                    remedy=f"check the path; the root is {self._describe_root(root)} of the node that you submit to",
+                    remedy=f"check the path{Phrase('node-only', place)}",
                 )
             elif role == "source" and issubclass(plugin, Source):
                 self._check_source_files(plugin, options, (folder, relative), pointer, problems)
             elif role == "sink" and (obstacle := find_unwritable_part(folder, relative)) is not None:
                 problems.add(
                     location,
-                    f"this node cannot write to {obstacle} in the root {root!r}",
+                    str(
+                        Phrase(
+                            "unwritable",
+                            f"this node cannot write to {obstacle} in the root {root!r}",
+                            {"path": obstacle},
+                        )
+                    ),
                     value=path,
-                    remedy="use another path, or give the node's user write access",
+                    remedy="use another path" + str(Phrase("node-only", ", or give the node's user write access")),
                 )
 
     def _describe_root(self, root: str) -> str:
@@ -388,13 +396,13 @@ def describe_plugin_usage(spec: TaskSpec) -> PluginUsage:
 
 
 def _report_option_problem(problem: OptionProblem, pointer: str, problems: SpecProblems) -> None:
-    unknown = problem.message.startswith("is not an option")
     problems.add(
         pointer + problem.pointer,
         problem.message,
-        value=MASK if unknown else problem.value,  # a misspelt option may hold a secret
+        value=MASK if problem.code == "unknown" else problem.value,  # a misspelt option may hold a secret
         allowed=problem.allowed,
         remedy=problem.remedy,
+        code=problem.code,
     )
 
 
@@ -424,13 +432,13 @@ def _check_sink_keys(
             f"{pointer}/key",
             f"the sink {table['plugin']!r} cannot recognise records by a key, so it may store some of them twice",
             value=key,
-            remedy="leave out key, or take a sink that can upsert, such as sqlite",
+            remedy=str(Phrase("drop-key", "leave out key, or take a sink that can upsert, such as sqlite")),
         )
     elif mode == "upsert" and not (key or source_keys):
         problems.add(
             f"{pointer}/key",
             "upsert needs a key",
-            remedy='add key = ["..."], the fields that identify a record',
+            remedy=str(Phrase("add-key", 'add key = ["..."]')) + ", the fields that identify a record",
         )
     given = table.pop("mode", None)
     if mode != "append" or (given is not None and (full or (source_keys and "upsert" in modes))):

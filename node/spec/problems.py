@@ -71,11 +71,25 @@ class SpecProblems:
         return len(self.items) >= MAX_ERRORS
 
     def add(
-        self, pointer: str, message: str, *, value: Any = None, allowed: Any = None, remedy: str | None = None
+        self,
+        pointer: str,
+        message: str,
+        *,
+        value: Any = None,
+        allowed: Any = None,
+        remedy: str | None = None,
+        code: str = "",
     ) -> None:
         if not self.full:
             self.items.append(
-                ProblemItem(pointer=pointer, message=message, value=redact_value(value), allowed=allowed, remedy=remedy)
+                ProblemItem(
+                    pointer=pointer,
+                    message=message,
+                    value=redact_value(value),
+                    allowed=allowed,
+                    remedy=remedy,
+                    code=code,
+                )
             )
 
     def add_unknown_word(self, pointer: str, what: str, word: str, words: Iterable[str]) -> None:

@@ -2,6 +2,7 @@
 
 from collect_node.plugin import RoutesChanges, SinkTraits, Source, WritesFiles
 from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.remedies import KEEP_SLOT
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
@@ -129,7 +130,10 @@ def _check_own_tables(
     is_local = spec.sites is None  # the connections and files of a site are its own, whatever their names
     if (follows or is_sql) and is_local and writes_into_source(spec.source, sink, find_connection):
         problems.add(
-            pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=explain_own_tables(spec.source)
+            pointer,
+            f"{OWN_TABLES} {'follows' if follows else 'reads'}",
+            remedy=explain_own_tables(spec.source),
+            code="own-tables",
         )
 
 
@@ -139,7 +143,7 @@ def _check_temporary_slot(spec: TaskSpec, sink: SinkTraits, problems: SpecProble
             "/source/temporary_slot",
             "this sink needs a replication slot that stays; otherwise each start would send all rows again, and the "
             "deletes in between never",
-            remedy="remove temporary_slot",
+            remedy=str(KEEP_SLOT),
         )
 
 

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.plugin.context import SITE
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.remedies import SET_KEY
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
@@ -160,7 +162,9 @@ def choose_stream_settings(
     if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
         if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
             raise Permanent(
-                f'it has no field {field!r}; set another cursor in [streams], or mode = "full"', code="field"
+                f'it has no field {field!r}; set another cursor in [streams], or mode = "full"',
+                code="field",
+                fault=Fault(column=field),
             )
         warnings.append(describe_missing_field(field))
         field = ""
@@ -174,7 +178,9 @@ def choose_stream_settings(
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
         if required and (rule.mode == "upsert" or not name):
             raise Permanent(
-                f"upsert needs a key, but {keyless}; set key to the fields that identify a record", code="key"
+                f"upsert needs a key, but {keyless}; {SET_KEY} to the fields that identify a record",
+                code="key",
+                fault=Fault(cause="an upsert needs a key"),
             )
         appends = not required and (not name or compares or rule.cursor or rule.mode == "incremental")
         field = field if appends else ""

@@ -24,6 +24,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import AnySecret, about
+from collect_node.plugin.remedies import Phrase
 from plugins.bridges.rotation import ConfigWatcher
 
 CONFIG_FILE = "config.json"
@@ -222,7 +223,7 @@ class ProgramProcess:
         except OSError as error:
             raise Retryable(
                 f"{self.name} cannot start ({error.filename}: {error.strerror}); correct its command in "
-                f"[exec.programs], or run `collect connectors install {self.name}`",
+                f"[exec.programs], or run {Phrase('install', values={'name': self.name})}",
                 code="program",
             ) from None
 
@@ -280,8 +281,8 @@ def _get_allowed_program(context: PluginContext) -> Program:
         raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
     if name not in context.programs:
         raise Permanent(
-            f"the program {name!r} is not allowed here; install it with `collect connectors install`, or add it to "
-            "[exec.programs] in node.toml",
+            f"the program {name!r} is not allowed here; install it with "
+            f"{Phrase('install', values={'name': 'NAME'})}, or add it to [exec.programs] in node.toml",
             code="program",
         )
     return context.programs[name]

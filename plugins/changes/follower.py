@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import copy
 import secrets
-import shlex
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
@@ -51,9 +50,10 @@ from collect_node.plugin.changes import (
     ChangeStep,
     Renames,
     TableState,
-    format_stop_alert,
+    build_stop_alert,
     is_markable,
 )
+from collect_node.plugin.faults import FULL_REFRESH, Fault
 from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import (
@@ -87,6 +87,7 @@ POLL_SHARE = 0.05
 COPY_CHECK_SECONDS = 10.0
 """How often the mirrors are checked for having been emptied, within the same share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
+_UNMASKED = Fault(code=UNMASKED_CODE, remedies=(FULL_REFRESH,))
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
@@ -112,7 +113,7 @@ class LogFollower:
         self._catalog: dict[str, TableInfo] = {}
         self._listed: set[str] = set()
         """The tables of the catalogue, including the skipped ones."""
-        self._stops = source.stops or TableStops(retries=False, refresh_command=source.context.refresh_command)
+        self._stops = source.stops or TableStops(retries=False)
         self._dropped: dict[str, Any] = {}
         """A table that has left the catalogue -> the position up to which the log may still have its changes."""
         self._alterations: dict[str, Alter] = {}
@@ -225,7 +226,7 @@ class LogFollower:
                 continue
             state = tables[name] = TableState(digest=rules.digest, refreshed=rules.refreshed)
             if (before.status, before.code) == ("stopped", UNMASKED_CODE):
-                await self._stop_table(name, "stopped", before.reason, before.code)
+                await self._stop_table(name, "stopped", before.reason, _UNMASKED)
                 state.waits = True
             elif not await self._stop_unmasked_table(name, state, renames.get(name, Renames())):
                 del tables[name]
@@ -452,7 +453,7 @@ class LogFollower:
         self._poll_at = time.monotonic() + max(POLL_SECONDS, (time.monotonic() - began) / POLL_SHARE)
         for name, error in self._loads.failures.items():
             if name in self._catalog and (self._catalog[name].version == tables[name].version or not tables[name].load):
-                self._stops.add_fault(TableError(name, str(error), code=error.code))
+                self._stops.add_fault(TableError.from_error(name, error))
         self._loads.failures = {}
         for info in self._catalog.values():
             if info.alter is not None:
@@ -540,9 +541,9 @@ class LogFollower:
         label = self._source.options.stream or name
         if not (cause := self._task.explain_unmasking(label, renames)):
             return False
-        command = f"{self._source.context.refresh_command} --stream {shlex.quote(name)}"
-        remedy = f"correct its transforms in [streams], or run `{command}` to copy it with the present ones"
-        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", UNMASKED_CODE)
+        refresh = self._source.context.refresh.narrow(name)
+        remedy = f"correct its transforms in [streams], or {refresh} to copy it with the present ones"
+        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", _UNMASKED)
         state.waits = True
         return True
 
@@ -553,7 +554,7 @@ class LogFollower:
             return state.waits and not (is_requested or is_redefined)
         if is_redefined and self._committed_at:  # otherwise the load of this very definition may have failed
             return False
-        await self._stop_table(name, "stopped", fault.reason, fault.code)
+        await self._stop_table(name, "stopped", fault.reason, fault.fault)
         state.waits = fault.waits
         # Another failure would make the running loads of tables without a key begin again.
         return not fault.is_retry_due or any(load.keyless for load in self._loads.by_table.values())
@@ -611,7 +612,7 @@ class LogFollower:
             await context.alert(f"table {name}: {info.warning}")
         self._urgent = True
 
-    async def _stop_table(self, name: str, status: Any, reason: str, code: str = "") -> None:
+    async def _stop_table(self, name: str, status: Any, reason: str, fault: Fault | None = None) -> None:
         state = self._position.tables[name]
         self._dropped.pop(name, None)
         if (state.status, state.reason) != (status, reason):
@@ -619,10 +620,12 @@ class LogFollower:
             self._loads.cancel_load(name)
             state.stop(status)
             state.reason = reason
-            state.code = code
+            state.code = fault.code if fault else ""
+            state.fault = fault
             self._urgent = True
-            if not (is_repeated or code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
-                await self._source.context.alert(format_stop_alert(name, reason), critical=status == "stopped")
+            if not (is_repeated or state.code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
+                text, subject = build_stop_alert(name, reason)
+                await self._source.context.alert(text, critical=status == "stopped", fault=subject)
 
     async def _count_new_copies(self, *, is_loaded: bool = False) -> None:
         if self._task.counter is not None:
@@ -676,6 +679,7 @@ class LogFollower:
             state.finish_load()
             state.reason = ""
             state.code = ""
+            state.fault = None
         return bool(names)
 
     # ---- alterations

@@ -1,14 +1,15 @@
 """What a database must provide so that its changes can be followed."""
 
 import glob
-import json
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
-from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
+from collect_node.plugin import CollectContext, Effect, FollowsLog, Permanent, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
+from collect_node.plugin.faults import CHANGES_LOST, Fault
+from collect_node.plugin.remedies import Rerun, SetOption
 from plugins.changes.stops import StopsTables
 from plugins.tables.names import INTERNAL_PREFIX, matches_name
 
@@ -153,8 +154,8 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
         sentences = [f"{kind} {name}: {problem}" for name, problem in problems.items()]
         if sentences and not self.only_table:
             options: Any = self.options
-            patterns = json.dumps([*options.exclude, *map(glob.escape, problems)], ensure_ascii=False)
-            sentences[-1] += f". To follow only the other {kind}s, set exclude = {patterns} in the source"
+            remedy = SetOption("source.exclude", [*options.exclude, *map(glob.escape, problems)])
+            sentences[-1] += f". To follow only the other {kind}s, {remedy}"
         return sentences
 
     # ---- the log
@@ -229,3 +230,9 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
 
 def _matches_any(name: str, patterns: Sequence[str]) -> bool:
     return any(matches_name(pattern, name) for pattern in patterns)
+
+
+def build_gap_error(gap: str, refresh: Rerun, kind: str = "table") -> Permanent:
+    """Build the error for a log that does not continue at the position of the task."""
+    remedy = (f"to load all {kind}s again, ", refresh)
+    return Permanent(f"{gap}, so {CHANGES_LOST}", code="source-changed", remedy=remedy, fault=Fault(cause=CHANGES_LOST))

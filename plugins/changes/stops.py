@@ -15,12 +15,13 @@ Two kinds of faults stop no table, but fail the task, which keeps its place in t
 
 import dataclasses
 import math
-import shlex
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from collect_node.plugin import TableError
 from collect_node.plugin.changes import TableState
+from collect_node.plugin.faults import FULL_REFRESH, Fault, convert_old_error
+from collect_node.plugin.remedies import Phrase
 
 FIRST_DELAY = 15.0
 MAX_DELAY = 300.0
@@ -29,12 +30,11 @@ RETRY_SHARE = 0.1
 """The delay is longer if the loads that fail would otherwise take more than this share of the time."""
 MAX_REASON_LENGTH = 600
 """Characters of an error that are kept, because each checkpoint has them."""
-REFRESH_OPTION = "--full-refresh"
 DELIVERY_CODE = "not-delivered"
 UNMASKED_CODE = "unmasked"
 MASK_KEY_CODE = "mask-key"
 """This fault also ends when the key is restored, so its table does not wait for a full refresh."""
-_NOT_DELIVERED = "the main mesh cannot store it; solve the problem that `collect show` names there"
+_NOT_DELIVERED = "the main mesh cannot store it"
 _RETRIES = "the task then loads the table again within minutes, or in its next run"
 _NEXT_RUN = "the next run then loads the table again; pause and resume a task that is running"
 
@@ -44,7 +44,7 @@ class TableFault:
     """Why a table is stopped; see `TableState`. `retry_at`: when it is tried again, in monotonic seconds."""
 
     reason: str
-    code: str
+    fault: Fault
     waits: bool
     retry_at: float
 
@@ -57,11 +57,10 @@ class TableStops:
     """The faults of one job. They outlast its attempts, because a stop may be rolled back before it is committed.
 
     `retries`: a table is also tried again after a delay. `swaps_singly`: each load gets a commit of its own, because a
-    commit of several has failed without naming the table. `refresh_command`: the one that loads all tables again.
+    commit of several has failed without naming the table.
     """
 
-    def __init__(self, *, retries: bool, refresh_command: str) -> None:
-        self._refresh_command = refresh_command
+    def __init__(self, *, retries: bool) -> None:
         self._retries = retries
         self._tables: Mapping[str, TableState] = {}
         self._faults: dict[str, TableFault] = {}
@@ -80,29 +79,34 @@ class TableStops:
         running = {name for name, state in self._tables.items() if not (state.status or name in self._faults)}
         return table in self._tables and table not in self._faults and bool(running - {table})
 
-    def add_fault(self, error: TableError, *, is_old: bool = False) -> None:
-        """Stop a table at the next look at the catalogue. `is_old`: an earlier job caused it, so try again at once."""
+    def add_fault(self, error: TableError, *, is_old: bool = False, mask: Callable[[str], str] = str) -> None:
+        """Stop a table at the next look at the catalogue.
+
+        `is_old`: an earlier job caused it, so try again at once. `mask` removes the secrets from a text.
+        """
         name = error.table
         now = time.monotonic()
         self._delays[name] = min(MAX_DELAY, 2 * self._delays.get(name, FIRST_DELAY / 2))
         is_loading = name in self._loaded_at
         delay = max(self._delays[name], (now - self._loaded_at.pop(name, now)) / RETRY_SHARE)
-        reason = str(error).removeprefix(f"table {name}: ").rstrip(".")
-        reason = reason.replace(f"`{self._refresh_command}`", f"`{self._refresh_command} --stream {shlex.quote(name)}`")
-        waits = REFRESH_OPTION in reason and not is_loading and error.code != MASK_KEY_CODE
+        reason = mask(str(error.narrow())).rstrip(".")
+        fault = error.to_fault().mask(mask)
+        refreshes = FULL_REFRESH in (fault.remedies or convert_old_error(reason).remedies)
+        waits = refreshes and not is_loading and error.code != MASK_KEY_CODE
         if len(reason) > MAX_REASON_LENGTH:  # the remedy is at its end
             reason = f"{reason[: MAX_REASON_LENGTH // 2]} … {reason[-MAX_REASON_LENGTH // 2 :]}"
-        if REFRESH_OPTION not in reason:
-            reason += f"; {_RETRIES if self._retries else _NEXT_RUN}"
+        if not refreshes:
+            reason += str(Phrase("table-retry", f"; {_RETRIES if self._retries else _NEXT_RUN}"))
         retry_at = now + delay if self._retries and not waits else math.inf
-        self._faults[name] = TableFault(reason, error.code, waits, now if is_old else retry_at)
+        self._faults[name] = TableFault(reason, fault, waits, now if is_old else retry_at)
         self.swaps_singly = False
 
     def add_delivery_faults(self, tables: Iterable[str]) -> None:
         """Stop the tables whose changes the main mesh leaves out. A site calls it after each commit."""
         for name in tables:
             if name in self._tables and not (self._tables[name].status or name in self._faults):
-                error = TableError(name, _NOT_DELIVERED, code=DELIVERY_CODE)
+                remedy = f"solve the problem that {Phrase('show')} names there"
+                error = TableError(name, _NOT_DELIVERED, code=DELIVERY_CODE, remedy=remedy)
                 self.add_fault(error, is_old=not self._has_committed)
         self._has_committed = True
 

@@ -14,6 +14,7 @@ import msgspec
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
+from collect_node.plugin.remedies import THE_URL
 from collect_node.schema.connections import TlsFiles
 from plugins.clickhouse.system import SYSTEM
 from plugins.network.net import explain_certificate_error, get_route, resolve_host
@@ -208,7 +209,7 @@ class Connection:
         server = self._url.netloc.rpartition("@")[2]
         text = " ".join(str(error).split())
         if (match := re.search(r"Code: (\d+)\. (?:DB::Exception: )?(.*?)(?: \(version | \(for url |$)", text)) is None:
-            remedy = "check the host, the scheme and the HTTP port in url"
+            remedy = f"check the host, the scheme and the HTTP port in {THE_URL}"
             unreachable = Retryable(
                 f"no answer from ClickHouse at {server}: {text[:500]}; {remedy}", code="unreachable"
             )

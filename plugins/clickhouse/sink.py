@@ -307,8 +307,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         for name, write in self._swaps.items():
             loaded = await find_storage(self._db, write.name)
             if loaded is None or describe_loss(write.name, loaded, state):
-                remedy = f"to load it again, run `{self.context.refresh_command}`"
-                raise Permanent(f"the rows that were loaded for {name!r} are gone; {remedy}", code="sink-behind")
+                remedy = ("to load it again, ", self.context.refresh)
+                raise Permanent(f"the rows that were loaded for {name!r} are gone", code="sink-behind", remedy=remedy)
             await self._claim_mirror(name, write)
             replaced = StagedWrite(name, write.layout, (), replaces=True)
             await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
@@ -474,7 +474,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
         table = await describe_rows(self._db, self._name_table(copy.stream))
-        remedy = f"only an upsert can change single rows; to replace the copy, run `{self.context.refresh_command}`"
+        remedy = f"only an upsert can change single rows; to replace the copy, {self.context.refresh}"
         return replace(
             stored,
             repair_obstacle=stored.repair_obstacle or ("" if table and table.schema.key else remedy),

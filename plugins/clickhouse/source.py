@@ -23,6 +23,7 @@ from collect_node.plugin import (
     about,
     types,
 )
+from collect_node.plugin.remedies import THE_URL
 from plugins.clickhouse.columns import (
     Table,
     describe_tables,
@@ -131,7 +132,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
             hint = (
                 f"did you mean {near}?" if (near := find_nearest_name(name, known)) else f"it has: {', '.join(known)}"
             )
-            hint = hint if known else "it is empty; check the database in url"
+            hint = hint if known else f"it is empty; check the database in {THE_URL}"
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         return table
 

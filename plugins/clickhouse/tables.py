@@ -198,7 +198,7 @@ class TablePreparer:
         stored = await find_storage(self.db, write.name)
         staged = await describe_tables(self.db, write.staged)
         if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
-            raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
+            raise Permanent(loss, remedy=("to load it again, ", self.context.refresh), code="sink-behind")
         await self.claim_table(write, stored)
         write.columns = sorted({name for table in staged.values() for name in table.native})
         await self._protect_added_values(write.visible or write.name, write.columns, state)

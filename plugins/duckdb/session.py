@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.faults import WAITING, Fault
 from plugins.duckdb.file import FileLocked, open_shared_file
 from plugins.sql.database import PLACEHOLDER, Row, build_lock_wait_error
 from plugins.sql.url import ConnectionSettings, strip_query_wrapper
@@ -170,7 +171,7 @@ class Session:
             if time.monotonic() - since > ALERT_AFTER and alerted != holder and self._settings.alert:
                 alerted = holder
                 self._open_alerts.add(text)
-                await self._settings.alert(text, recurring=True)
+                await self._settings.alert(text, recurring=True, fault=Fault(cause=WAITING))
             if time.monotonic() - began > BUSY_TIMEOUT:
                 raise build_lock_wait_error(text)
 
@@ -285,7 +286,8 @@ def bind_parameters(db: "DuckDBPyConnection", statement: str, values: Sequence[A
             plain.append(value)
             parts[index] += f"${len(plain)}"
     if len(parsed := db.extract_statements("".join(parts))) != 1:
-        raise Permanent("the query must be one SELECT", code="query")
+        fault = Fault(cause="the query must be one SELECT")
+        raise Permanent(fault.cause, code="query", fault=fault)
     yield parsed[0], plain
     for name in tables:
         db.unregister(name)

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import msgspec
 
-from plugins.files.writing.commits import OWNER_FILE, FolderOwner
+from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX, FolderOwner
 from plugins.files.writing.manifest import MANIFEST_FILE
 
-__all__ = ["MANIFEST_FILE", "NO_PARTS", "adopt_single_file", "locate_parts"]
+__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "adopt_single_file", "locate_parts"]
 
 NO_PARTS = "no-parts"
 """The code of the error for a manifest without files, which an empty table of JSON Lines has."""

@@ -19,6 +19,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.remedies import Phrase
 from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector, is_truthy
 
@@ -27,7 +28,7 @@ MAX_WAIT_SECONDS = 86_400.0
 
 Action = Literal["accept", "ignore", "wait", "retry", "fail"]
 
-_HINTS = {401: "; check the credentials of the task", 404: "; check the URL"}
+_HINTS = {401: Phrase("http-login", "check the credentials of the task"), 404: "check the URL"}
 RATE_LIMIT_PATTERN = re.compile(r"rate.?limit|limit.?exceeded|quota|throttl|too many requests", re.IGNORECASE)
 _REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
 _RESET_HEADERS = (
@@ -100,7 +101,9 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
     if action in ("wait", "retry"):
         max_wait = MAX_WAIT_SECONDS if action == "wait" else None
         return Retryable(response.summary, after=after, give_up_after=max_wait, code=code)
-    return Permanent(response.summary + _HINTS.get(response.status, ""), code=code)
+    return Permanent(
+        response.summary + (f"; {_HINTS[response.status]}" if response.status in _HINTS else ""), code=code
+    )
 
 
 def _classify_without_rules(response: HttpResponse) -> Action:

@@ -9,6 +9,7 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
+from collect_node.plugin.remedies import Phrase
 from plugins.credentials.aws import sign_request
 from plugins.files.stores.bucket import S3
 from plugins.http.answer import classify_response
@@ -105,7 +106,8 @@ class RestSession:
         bucket = context.options.s3 or S3()
         keys = context.aws_keys.read() if context.aws_keys and not bucket.access_key else bucket.fixed_keys
         if not keys.access_key:
-            remedy = "set access_key and secret_key in the table s3, or use a connection that has a role"
+            options = Phrase("s3-keys", "access_key and secret_key in the table s3")
+            remedy = f"set {options}, or use a connection that has a role"
             raise Permanent(f"{self.label} needs AWS keys for catalog.sigv4; {remedy}", code="access")
         amazon = _AMAZON_HOST.fullmatch(URL(catalog).host or "")
         scope = self._options.sigv4, amazon[1] if amazon else bucket.region

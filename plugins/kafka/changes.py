@@ -31,6 +31,7 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import Idle, InvalidOption, about
+from collect_node.plugin.remedies import Remedy
 from collect_node.plugin.values import to_json_value
 from plugins.changes.follower import build_record_schema
 from plugins.changes.log import Change, Commit, Event, TableInfo, TablePage, Truncate
@@ -169,8 +170,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         return await self._kafka.list_offsets(self._topic, range(topic.partitions), which)
 
     @property
-    def _gap_remedy(self) -> str:
-        return f"{_NEW_SNAPSHOT}, and run `{self.context.refresh_command}`"
+    def _gap_remedy(self) -> Remedy:
+        return f"{_NEW_SNAPSHOT}, and ", self.context.refresh
 
     async def _create_reader(self) -> MergedReader:
         consumer = await self._kafka.create_consumer()

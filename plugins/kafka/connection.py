@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 from collect_node.platform import find_unsupported
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
+from collect_node.plugin.remedies import THE_URL
 from plugins.kafka.options import KafkaOptions, build_client_config
 from plugins.kafka.resolver import attach_brokers
 from plugins.network.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
@@ -282,7 +283,9 @@ class KafkaConnection:
         if not self._faults.last:
             hint = "" if self._has_answered else "; if its port needs TLS or a login, write url as kafkas://user@host"
             return Retryable(f"{self.server} did not answer within {RESPONSE_TIMEOUT:g} s{hint}", code="unreachable")
-        remedy = "check url and the network, and that this host can reach the addresses that the brokers advertise"
+        remedy = (
+            f"check {THE_URL} and the network, and that this host can reach the addresses that the brokers advertise"
+        )
         return Retryable(f"cannot connect to {self._faults.last}; {remedy}", code="unreachable")
 
 
@@ -301,8 +304,10 @@ def _explain_login_error(error: "KafkaError", options: KafkaOptions) -> Permanen
         offered = text.partition("supported mechanisms:")[2].partition("(after")[0].strip()
         if offered in ("", "(n/a)"):
             return Permanent(f"{server} does not use SASL on this port; remove the user from url", code="credentials")
-        return Permanent(f"{server} offers {offered}; choose one with ?sasl.mechanism= in url", code="credentials")
+        return Permanent(
+            f"{server} offers {offered}; choose one with ?sasl.mechanism= in {THE_URL}", code="credentials"
+        )
     return Permanent(
-        f"{server} refused the login of {options.user}: check the user in url, the password and sasl.mechanism",
+        f"{server} refused the login of {options.user}: check the user in {THE_URL}, the password and sasl.mechanism",
         code="credentials",
     )

@@ -10,6 +10,7 @@ from collect_node.plugin import Permanent, Record, Schema, times
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE, UNCHANGED
 from collect_node.plugin.duplicate_keys import DuplicateKey, parse_unique_json
 from collect_node.plugin.exact_json import from_json
+from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.values import convert_value
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row
@@ -32,7 +33,7 @@ _VALUE_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, AttributeE
 NO_SCHEMA = (
     "Debezium has written the topic without schemas, so its values cannot be decoded exactly: the decimal 12.50 is "
     '"BOI=", and a date is a number. Set value.converter.schemas.enable=true in the connector, and let it write a new '
-    "snapshot to a new topic. To copy the messages as they are, use the source kafka, as with --set source.format=json"
+    "snapshot to a new topic. To copy the messages as they are, use the source kafka"
 )
 
 
@@ -269,7 +270,7 @@ class DebeziumDecoder:
     async def _split_value(self, value: bytes) -> tuple[_Format, bytes]:
         own, body = await self._split_message(value, "value")
         if own is None and is_bare_event(value):
-            raise Permanent(NO_SCHEMA, code="format")
+            raise Permanent(f"{NO_SCHEMA}: {SetOption('source.format', 'json')}", code="format")
         if own is None:
             raise UnreadableMessage("it is neither JSON with a schema nor Avro")
         return own, body

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from collect_node.plugin import Permanent, Rejected
+from collect_node.plugin.remedies import Remedy
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_decoder import ChangeEvent, DebeziumDecoder, Order
 from plugins.kafka.registry import UnreadableMessage
@@ -62,7 +63,7 @@ class MergedReader:
     """One consumer for a topic. `gap_remedy`: what to do if unread messages have expired."""
 
     def __init__(
-        self, kafka: KafkaConnection, consumer: "Consumer", decoder: DebeziumDecoder, topic: str, gap_remedy: str
+        self, kafka: KafkaConnection, consumer: "Consumer", decoder: DebeziumDecoder, topic: str, gap_remedy: Remedy
     ) -> None:
         self._kafka = kafka
         self._consumer = consumer

@@ -7,6 +7,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from collect_node.plugin import PluginOptions
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
+from collect_node.plugin.remedies import THE_URL
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.system import SYSTEM
@@ -64,7 +65,7 @@ class KafkaOptions(PluginOptions, kw_only=True):
         parts = check_driver_url(self.url, SYSTEM.ports, example, self.url_options, several_hosts=True)
         in_url = unquote(parts.path).strip("/")
         if in_url and self.topic not in ("", in_url):
-            raise InvalidOption("topic", f"differs from the topic {in_url!r} in url", remedy="remove one of them")
+            raise InvalidOption("topic", f"differs from the topic {in_url!r} in {THE_URL}", remedy="remove one of them")
         self.topic = self.topic or in_url
         if self.topic and not TOPIC_NAME.fullmatch(self.topic.replace(STREAM_PLACEHOLDER, "stream")):
             raise InvalidOption(

@@ -229,7 +229,11 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             return
         if not self._shard.changes and {CHANGE, TABLE, SEQUENCE} <= {*list_batch_fields(batch)}:
             problem = "a change cannot be sent later than the other changes of its row"
-            remedy = "load its table again with --full-refresh; to send a stored history as it is, set format to json"
+            remedy = (
+                "to load its table again, ",
+                self.context.refresh.narrow("TABLE"),
+                "; to send a stored history as it is, set format to json",
+            )
             raise Permanent(problem, code="format", remedy=remedy)
         if self.options.format or self.options.topic_prefix:
             problem = "the format debezium needs the log of PostgreSQL or MySQL, read without a site"
@@ -284,7 +288,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if any(topic in stored.topics and stored.generation == self._shard.generation for _, stored in positions):
             text = (
                 f"the topic {topic} was deleted, and is created again without its earlier messages; to send all rows "
-                f"again, run `{self.context.refresh_command}`"
+                f"again, {self.context.refresh}"
             )
             self.context.warn(text)
             await self.context.alert(text)

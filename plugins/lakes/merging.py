@@ -66,9 +66,10 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
 def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Sequence[str]) -> None:
     if [*snapshot.partition] != [*partition]:
         problem = f"the table is partitioned by {[*snapshot.partition]}, not by {[*partition]}"
-        refresh = f"run `{table.context.refresh_command}` to replace the table"
-        remedy = "choose a new table" if snapshot.is_user_table() else refresh
-        raise Permanent(f"{problem}; remove `partition`, or {remedy}", code="partition")
+        remedy = (
+            ("choose a new table",) if snapshot.is_user_table() else (table.context.refresh, " to replace the table")
+        )
+        raise Permanent(problem, code="partition", remedy=("remove `partition`, or ", *remedy))
 
 
 def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Field, old: Field | None) -> Field | None:
@@ -384,8 +385,8 @@ class TableEdit:
             flags = pa.array(gone, pa.bool_())
             self._change_rows(file, pa.table({"old": flags, "gone": flags}))
         if wanted.total():
-            remedy = f"to load it again, run `{self._table.context.refresh_command}`"
-            raise Permanent(f"the table has no row with the values of a deleted one; {remedy}", code="sink-behind")
+            remedy = ("to load it again, ", self._table.context.refresh)
+            raise Permanent("the table has no row with the values of a deleted one", code="sink-behind", remedy=remedy)
 
     def compact_files(self, threshold: int) -> None:
         """Merge the small files of each partition that has at least `threshold` of them."""

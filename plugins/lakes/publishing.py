@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
 from collect_node.plugin.context import SITE
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
     build_superseded_error,
@@ -258,8 +259,8 @@ class TablePublisher:
                 table.store.remove_files(edit.written)
                 if (now := table.load()) and now.version != (snapshot and snapshot.version):
                     continue
-                remedy = f"restore it, or run `{table.context.refresh_command}`"
-                raise Permanent(f"{table.options.path}: {error}; {remedy}", code="sink-lost") from None
+                remedy = ("restore it, or ", table.context.refresh)
+                raise Permanent(f"{table.options.path}: {error}", code="sink-lost", remedy=remedy) from None
             if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
                 charged = replace(change, removed=()) if commit.replaces else change  # waiting would not save a load
                 record = pacing.charge_commit(record, charged, table.options, table.context.clock())
@@ -329,7 +330,7 @@ class TablePublisher:
             and not all(shard_state.run for shard_state in states)
             and sum(shard_state.records for shard_state in states) < run.records
         ):
-            remedy = "restore the folder and retry, or submit the task again"
+            remedy = f"restore the folder and retry, or {Phrase('resubmit')}"
             raise Retryable(f"records that this run committed are missing; {remedy}", code="sink-lost")
         commits = {}
         for name in {name for shard_state in states for name in shard_state.tables} | (
@@ -387,8 +388,8 @@ def _require_earlier_commits(
     table: LakeTable[Any], snapshot: Snapshot | None, commit: PendingCommit, record: TableRecord
 ) -> None:
     if commit.continues and not commit.replaces and (loss := describe_loss(snapshot, record, min_rows=1)):
-        remedy = f"to load it again, run `{table.context.refresh_command}`"
-        raise Permanent(f"{table.options.path}: {loss}; {remedy}", code="sink-behind")
+        remedy = ("to load it again, ", table.context.refresh)
+        raise Permanent(f"{table.options.path}: {loss}", code="sink-behind", remedy=remedy)
 
 
 def describe_loss(snapshot: Snapshot | None, record: TableRecord, *, min_rows: int) -> str:

@@ -420,9 +420,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if load and loads.get(name) == load:
                 loaded[name] = join_staged([loaded[name], rows])
             elif load and (rows.files or (name, load) in {(table, step.load) for table, step in actions}):
-                remedy = f"to start it again, run `{self.context.refresh_command}`"
+                remedy = ("to start it again, ", self.context.refresh)
                 with blame_table(name):
-                    raise Permanent(f"the load of {name or self.options.path} is lost; {remedy}", code="sink-behind")
+                    raise Permanent(
+                        f"the load of {name or self.options.path} is lost", code="sink-behind", remedy=remedy
+                    )
             elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
                 replaces = self._starts_afresh(name)
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)

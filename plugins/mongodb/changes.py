@@ -19,6 +19,7 @@ from typing import Annotated, Any
 from collect_node.plugin import CollectContext, Field, Permanent, PluginContext, Schema, Stream
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview
 from collect_node.plugin.options import Idle, InvalidOption, about
+from collect_node.plugin.remedies import THE_URL
 from collect_node.plugin.types import TEXT
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage
@@ -148,7 +149,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 raise Permanent("; ".join(self.explain_refused_tables(refused, "collection")), code="table")
             if not entries:
                 raise Permanent(
-                    "no collection is selected; check the database in url, and tables", code="source-missing"
+                    f"no collection is selected; check the database in {THE_URL}, and tables", code="source-missing"
                 )
             warnings = await server.list_warnings(database, followed, changes)
         return ChangePreview(keys={name: [*KEY] for name in entries}, warnings=warnings)
@@ -169,7 +170,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                     lambda name: self.selects_table(name) and not context.changes.get_rules(name).skip
                 )
                 position.warnings = await server.list_warnings(database, entries, context.changes)
-            await server.require_same_history(database, self._server, position, self.context.refresh_command)
+            await server.require_same_history(database, self._server, position, self.context.refresh)
             position.origin = position.origin | self._server.identity
             self._log = position.log
             self._id_types = position.origin.setdefault("id_types", {})
@@ -279,8 +280,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """A collection that has gone and is back is loaded again. The catalogue shows all other effects."""
         if event.operation not in ("drop", "rename", "dropDatabase", "invalidate"):
             raise Permanent(
-                f"the change stream has the unknown event {event.operation!r}; to load all collections again, run "
-                f"`{self.context.refresh_command}`",
+                f"the change stream has the unknown event {event.operation!r}",
+                remedy=("to load all collections again, ", self.context.refresh),
                 code="source-changed",
             )
         target = event.raw.get("to", {})

@@ -12,6 +12,7 @@ from collect_node.platform.files import open_as_file
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
+from collect_node.plugin.remedies import THE_URL, Rerun
 from plugins.mongodb.system import SYSTEM
 from plugins.network.net import (
     Route,
@@ -140,7 +141,7 @@ class MongoConnection:
         known = [collection.name for collection in await self.list_collections()]
         if wanted not in known:
             near = find_nearest_name(wanted, known)
-            available = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
+            available = f"it has: {', '.join(known)}" if known else f"it is empty; check the database in {THE_URL}"
             hint = f"did you mean {near}?" if near else available
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")
         return await self.get_collection(wanted)
@@ -275,7 +276,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]
             return Retryable(
-                f"no MongoDB server answers at {server}: {reason}; check url and the network", code="unreachable"
+                f"no MongoDB server answers at {server}: {reason}; check {THE_URL} and the network", code="unreachable"
             )
         case errors.ConfigurationError() if "password is required" in text:
             return Permanent(f"{server}: the user {user} needs a password", code="credentials")
@@ -283,7 +284,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
             # The driver says this of a connection that was made while the server was starting.
             return Retryable(f"{server} has no sessions yet, so it may still be starting", code="unreachable")
         case errors.ConfigurationError() if type(error.__context__).__module__.startswith("dns."):  # mongodb+srv
-            return Retryable(f"cannot look up {server}: {text}; check url and the network", code="unreachable")
+            return Retryable(f"cannot look up {server}: {text}; check {THE_URL} and the network", code="unreachable")
         case errors.ConfigurationError():
             return Permanent(f"url: {text}", code="options")
         case errors.NetworkTimeout():
@@ -296,7 +297,8 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
             return Retryable(f"the connection to {server} broke: {text}", code="unreachable")
         case errors.OperationFailure(code=code) if code == AUTHENTICATION_FAILED:
             return Permanent(
-                f"{server} refused the login of {user or 'a user without name'}: check the user in url, the password, "
+                f"{server} refused the login of {user or 'a user without name'}: "
+                f"check the user in {THE_URL}, the password, "
                 "and authSource, the database that knows the user",
                 code="credentials",
             )
@@ -304,8 +306,12 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
             return _explain_missing_privilege(text, options)
         case errors.OperationFailure(code=code) if code in (HISTORY_LOST, TOKEN_NOT_FOUND):
             return Permanent(
-                f"{server} no longer has the changes since the last run; load all collections again with `collect run "
-                "TASK --full-refresh`, then run the task more often, or let the server keep a longer oplog",
+                f"{server} no longer has the changes since the last run",
+                remedy=(
+                    "to load all collections again, ",
+                    Rerun(),
+                    "; then run the task more often, or let the server keep a longer oplog",
+                ),
                 code="source-changed",
             )
         case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:

@@ -156,8 +156,8 @@ class ChangeCollections:
         elif step.action == "truncate":
             if not step.load and await self._is_shared(name):
                 raise Permanent(
-                    f"the source has emptied its table, but the collection {name!r} also has documents from "
-                    f"elsewhere; drop it, and run `{self.plugin.refresh_command}`",
+                    f"the source has emptied its table, but the collection {name!r} also has documents from elsewhere",
+                    remedy=("drop it, and ", self.plugin.refresh),
                     code="table-taken",
                 )
             self._writes[object()] = [_Write(target, None)]
@@ -309,8 +309,8 @@ class ChangeCollections:
         for target in expected.keys() - {*existing}:
             with self._names.blame(target):
                 raise Permanent(
-                    f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete; "
-                    f"to load it again, run `{self.plugin.refresh_command}`",
+                    f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete",
+                    remedy=("to load it again, ", self.plugin.refresh),
                     code="sink-behind",
                 )
 
@@ -349,7 +349,7 @@ class ChangeCollections:
             await self._create_key_index(name, tuple(key))
             await self.plugin.alert(
                 f"the collection {name} also has documents from elsewhere, so its load has deleted none. To get an "
-                f"exact copy, drop it and run `{self.plugin.refresh_command}`"
+                f"exact copy, drop it and {self.plugin.refresh}"
             )
         else:
             for index in [] if self._site else await (await visible.list_indexes()).to_list():

@@ -112,7 +112,7 @@ class SeenKeys:
             context.warn(
                 f"the collection {self._target.name!r} keeps {format_count(kept, 'document')} that this run did not "
                 "copy, because an upsert into MongoDB does not remove them when it starts over; delete them yourself, "
-                f"or, if nothing else writes there, empty the collection and run `{context.refresh_command}`"
+                f"or, if nothing else writes there, empty the collection and {context.refresh}"
             )
         await tasks.update_one(task, {"$unset": {"refresh": ""}})
         if on_delete == "keep":
@@ -126,7 +126,7 @@ class SeenKeys:
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.site)) > 0:
-            remedy = f"empty the collection and run `{context.refresh_command}`"
+            remedy = f"empty the collection and {context.refresh}"
             context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
 
     async def _sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:

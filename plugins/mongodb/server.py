@@ -9,6 +9,8 @@ from bson.timestamp import Timestamp
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangeContext, ChangePosition
+from collect_node.plugin.remedies import Rerun
+from plugins.changes.log import build_gap_error
 from plugins.mongodb.connection import UNAUTHORIZED, Database
 
 WIRE_VERSION_5 = 13
@@ -60,11 +62,10 @@ async def read_cluster_time(database: Database) -> int:
     return int(cluster_time.time << 32 | cluster_time.inc)
 
 
-async def require_same_history(database: Database, info: ServerInfo, position: ChangePosition, refresh: str) -> None:
+async def require_same_history(database: Database, info: ServerInfo, position: ChangePosition, refresh: Rerun) -> None:
     """Raise Permanent for another replica set, or one that has lost changes. It would accept the resume token."""
-    remedy = f"so changes may be lost; to load all collections again, run `{refresh}`"
     if any(position.origin.get(name, value) != value for name, value in info.identity.items()):
-        raise Permanent(f"this is another replica set than the task has followed, {remedy}", code="source-changed")
+        raise build_gap_error("this is another replica set than the task has followed", refresh, "collection")
     if position.log["event"] and info.identity:
         oplog = database.client.local["oplog.rs"]
         timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
@@ -73,7 +74,7 @@ async def require_same_history(database: Database, info: ServerInfo, position: C
                 first = await oplog.find_one({}, {"ts": 1})
                 if first and first["ts"] < timestamp:
                     reason = "the server lacks a change that the task has read, as after a restore from a backup"
-                    raise Permanent(f"{reason}, {remedy}", code="source-changed")
+                    raise build_gap_error(reason, refresh, "collection")
 
 
 async def list_collections(database: Database) -> list[dict[str, Any]]:

@@ -35,6 +35,7 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.remedies import THE_URL
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
@@ -125,7 +126,7 @@ class MongoSource(Source[MongoSourceOptions]):
         with translate_mongo_errors(self.options):
             if collections := await self._mongo.list_collections(views=False):
                 return [collection.name for collection in collections]
-        raise Permanent("the database has no collections; check its name in url", code="source-missing")
+        raise Permanent(f"the database has no collections; check its name in {THE_URL}", code="source-missing")
 
     async def has_field(self, stream: Stream, field: str) -> bool:
         """Tell whether any document has the field. An empty collection may still get such documents."""

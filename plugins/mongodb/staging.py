@@ -24,6 +24,7 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, PluginContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
     build_superseded_error,
@@ -240,7 +241,7 @@ async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId
     if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
             f"records that this run committed are missing: somebody has emptied a collection {INTERNAL_PREFIX}…; "
-            "submit the task again",
+            f"{Phrase('resubmit')}",
             code="sink-lost",
         )
     return commit_ids

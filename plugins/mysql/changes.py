@@ -28,7 +28,18 @@ from collect_node.plugin.changes import (
     TableState,
 )
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, Reload, TableInfo, TablePage, Truncate
+from plugins.changes.log import (
+    Alter,
+    CatalogChange,
+    Change,
+    Commit,
+    Event,
+    Reload,
+    TableInfo,
+    TablePage,
+    Truncate,
+    build_gap_error,
+)
 from plugins.mysql import server as mysql_server
 from plugins.mysql.binlog_events import Rows, TableMap
 from plugins.mysql.binlog_rows import TableMismatch, read_layout
@@ -207,8 +218,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 await self._receive_events(1)
 
     def _explain_loss(self, reason: str) -> Permanent:
-        remedy = f"to load all tables again, run `{self.context.refresh_command}`"
-        return Permanent(f"{self._label}: {reason}, so changes may be lost; {remedy}", code="source-changed")
+        return build_gap_error(f"{self._label}: {reason}", self.context.refresh)
 
     async def _receive_events(self, timeout: float) -> int:
         assert self._stream is not None

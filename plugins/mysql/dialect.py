@@ -21,6 +21,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
+from collect_node.plugin.remedies import Phrase, Remedy
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
@@ -193,7 +194,7 @@ _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 16
 """Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
 _READ_ONLY_ERRORS = (1792, 1836, 1874)
 _PREVENTED_BY_OPTION = 1290
-_ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
+_ERRORS: dict[int, tuple[type[CollectError], str, Remedy]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
     1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
     **dict.fromkeys((1041, 1135, 1203, 1226), (Retryable, "busy", "")),  # no memory or thread, or a limit of the user
@@ -215,7 +216,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
-    3159: (Permanent, "credentials", 'the server wants encrypted connections: set tls = "on"'),
+    3159: (Permanent, "credentials", ("the server wants encrypted connections: ", Phrase("tls-on", 'set tls = "on"'))),
 }
 
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from collect_node.platform.sockets import describe_errno
 from collect_node.plugin import CollectError, Permanent, Retryable, context
 from collect_node.plugin.hosts import InvalidHost, normalize_host
+from collect_node.plugin.remedies import Phrase, Remedy
 
 if TYPE_CHECKING:
     from yarl import URL
@@ -84,11 +85,15 @@ _CLIENT_CERTIFICATE = re.compile(
 )
 """Matches the errors of a server that refuses the client's certificate, or the lack of one."""
 CA_REMEDY = (
-    "give the certificate of the authority that has signed it to the connection (--tls-ca), or let the system of the "
-    "node trust that authority"
+    "give the certificate of the authority that has signed it ",
+    Phrase("tls-ca", "to the connection (--tls-ca)"),
+    ", or let the system of ",
+    Phrase("node", "the node"),
+    " trust that authority",
 )
-_PRIVATE_CA_REMEDY = (
-    "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in node.toml"
+_PRIVATE_CA_REMEDY = Phrase(
+    "node-only",
+    "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in node.toml",
 )
 _GLOBAL_V6 = ipaddress.IPv6Network("2000::/3")
 
@@ -270,13 +275,13 @@ def describe_os_error(error: OSError) -> str | None:
     return describe_errno(number) if number > 0 and not isinstance(error, ssl.SSLError) else error.strerror
 
 
-def explain_certificate_error(server: str, error: object, remedy: str = CA_REMEDY) -> Permanent | None:
+def explain_certificate_error(server: str, error: object, remedy: Remedy = CA_REMEDY) -> Permanent | None:
     """Build the error for a server whose TLS certificate was rejected. Returns None for any other cause.
 
     `error`: an error from any driver. `remedy`: shown unless the certificate has expired.
     """
     if _CLIENT_CERTIFICATE.search(str(error)):
-        remedy = "give the connection one that the server trusts (--tls-cert and --tls-key)"
+        remedy = f"give the connection one that the server trusts ({Phrase('tls-cert', '--tls-cert and --tls-key')})"
         return Permanent(f"{server}: the server wants a valid client certificate; {remedy}", code="tls")
     if (match := _CERTIFICATE.search(str(error))) is None:
         return None
@@ -285,7 +290,7 @@ def explain_certificate_error(server: str, error: object, remedy: str = CA_REMED
         return Permanent(f"{server}: the certificate has expired; renew it on the server", code="tls")
     if "mismatch" in reason:
         remedy = "use a host name that the certificate lists"
-    return Permanent(f"{server}: the certificate is not trusted ({reason}); {remedy}", code="tls")
+    return Permanent(f"{server}: the certificate is not trusted ({reason})", code="tls", remedy=remedy)
 
 
 def explain_connection_error(request: str, error: Exception) -> CollectError:

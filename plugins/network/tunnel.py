@@ -104,7 +104,11 @@ class SshSession:
         except CollectError as error:
             raise type(error)(f"{self._label}: {error}", code=error.code) from None
         except (asyncssh.Error, OSError, ValueError) as error:
-            raise explain_ssh_error(ssh, error) from None
+            raise explain_ssh_error(ssh, error, self._suggest_host_key()) from None
+
+    def _suggest_host_key(self) -> str:
+        """Return the `alternative` of `explain_ssh_error`."""
+        return ""
 
 
 class Tunnel(SshSession):
@@ -262,15 +266,15 @@ def parse_private_key(text: str, passphrase: str | None) -> "SSHKey":
         raise ValueError(f"the private key cannot be used ({error}); check the key file and its passphrase") from None
 
 
-def explain_ssh_error(ssh: SshTunnel, error: Exception) -> CollectError:
-    """Build the error for a session that could not be opened."""
+def explain_ssh_error(ssh: SshTunnel, error: Exception, alternative: str = "") -> CollectError:
+    """Build the error for a session that could not be opened. `alternative`: another way to accept a new host key."""
     import asyncssh
 
     label = f"the SSH server {ssh.host}:{ssh.port}"
     if isinstance(error, asyncssh.HostKeyNotVerifiable) or "host key algorithm" in str(error):
         return Permanent(
             f"{label} does not have the expected host key, so someone may be intercepting the connection; if its key "
-            "was changed on purpose, add the connection again with the new --ssh-host-key",
+            f"was changed on purpose, {alternative}add the connection again with the new --ssh-host-key",
             code="ssh",
         )
     if isinstance(error, asyncssh.PermissionDenied):

@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
 from collect_node.plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
 from collect_node.plugin.options import OptionProblem
+from collect_node.plugin.remedies import Phrase
 
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 OptionPath = tuple[str, ...]
@@ -44,7 +45,9 @@ _ROUTING_HEADER = re.compile(
     re.IGNORECASE,
 )
 """Headers by which a proxy or CDN chooses the site that gets a request."""
-HOST_REMEDY = "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
+HOST_REMEDY = (
+    f"correct the task, or store the secret again with {Phrase('store-secret')} and name this host with --host"
+)
 
 
 class OptionErrors(CollectError):
@@ -235,7 +238,9 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], lo
             yield from _find_value_problems(field.type, data[name], _extend_pointer(location, name))
         elif field.required:
             remedy = f"add {name}{_format_examples(field.type)}"
-            yield OptionProblem(pointer=_extend_pointer(location, name), message="is missing", remedy=remedy)
+            yield OptionProblem(
+                pointer=_extend_pointer(location, name), message="is missing", remedy=remedy, code="missing"
+            )
 
 
 def _format_examples(kind: Any) -> str:
@@ -269,6 +274,7 @@ def _report_unknown_option(location: str, key: Any, value: Any, known: Iterable[
     return OptionProblem(
         pointer=_extend_pointer(location, key),
         message="is not an option of this plugin",
+        code="unknown",
         value=mask_secrets(value),
         allowed=names,
         remedy=f"did you mean {near}?" if near else f"remove {key}",

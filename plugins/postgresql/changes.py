@@ -53,7 +53,17 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, Reload, TableInfo, Truncate
+from plugins.changes.log import (
+    Alter,
+    CatalogChange,
+    Change,
+    Commit,
+    Event,
+    Reload,
+    TableInfo,
+    Truncate,
+    build_gap_error,
+)
 from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
@@ -225,8 +235,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
 
     async def _withdraw_unsafe_tables(self, db: Database, slot: ReplicationSlot) -> None:
-        for text in await slot.withdraw_unsafe_tables(db):
-            await self.context.alert(text, critical=True)
+        for text, fault in await slot.withdraw_unsafe_tables(db):
+            await self.context.alert(text, critical=True, fault=fault)
 
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
@@ -319,8 +329,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return position
 
     def _explain_gap(self, gap: str) -> Permanent:
-        remedy = f"to load all tables again, run `{self.context.refresh_command}`"
-        return Permanent(f"{gap}, so changes may be lost; {remedy}", code="source-changed")
+        return build_gap_error(gap, self.context.refresh)
 
     async def _create_slot(self, db: Database, stream: ReplicationStream) -> int:
         """Create the publication, which must be older than the slot, and the slot. Returns the position to start at.

@@ -12,8 +12,10 @@ import dataclasses
 from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.changes import format_stop_alert
+from collect_node.plugin.changes import build_stop_alert
 from collect_node.plugin.errors import READ_ONLY
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.remedies import SetOption
 from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
 from plugins.sql.database import PLACEHOLDER, Database
@@ -25,6 +27,7 @@ POLL_SECONDS = 0.05
 """How long to wait for a slot after its reader was told to end."""
 NOT_YET_PUBLISHED = "it could not be published yet"
 """Begins the problem of a table that was locked. The next look at the catalogue tries again."""
+_USE_PUBLICATION = SetOption("source.publication", "collect", 'set publication = "collect"')
 _OPTIONS = "publish_via_partition_root = true"
 
 
@@ -55,8 +58,8 @@ class ReplicationSlot:
             == "logical",
             f"the user may not replicate; run `ALTER ROLE {user} REPLICATION`": may_replicate,
             "all replication slots are taken; drop one, or raise max_replication_slots and restart": slots,
-            f"the user may not publish the tables; let an administrator run {create}, and set publication = "
-            f'"collect"': not self.owns_publication or publication or may_publish or standby,
+            f"the user may not publish the tables; let an administrator run {create}, and "
+            f"{_USE_PUBLICATION}": not self.owns_publication or publication or may_publish or standby,
             f"the publication {name} does not exist; run {create}{place}": self.owns_publication or publication,
             f"the publication {name} omits changes; run `ALTER PUBLICATION {name} SET (publish = 'insert, update, "
             f"delete, truncate', {_OPTIONS})`": all(
@@ -113,7 +116,7 @@ class ReplicationSlot:
                 problems[table.name] = f"{NOT_YET_PUBLISHED}: {error}"
         return problems
 
-    async def withdraw_unsafe_tables(self, db: Database) -> list[str]:
+    async def withdraw_unsafe_tables(self, db: Database) -> list[tuple[str, Fault]]:
         """Remove the tables on which the task's own publication makes statements fail. Returns an alert for each."""
         if not self.owns_publication:
             return []
@@ -125,9 +128,10 @@ class ReplicationSlot:
                 action = f"DROP TABLE ONLY {table.quoted}"
                 if error := await self._try_alter(db, action):
                     remedy = f"run `ALTER PUBLICATION {self.publication} {action}`"
-                    alerts.append(f"table {table.name} must leave the publication; {remedy}. The task cannot: {error}")
+                    text = f"table {table.name} must leave the publication; {remedy}. The task cannot: {error}"
+                    alerts.append((text, Fault(table=table.name)))
                 else:
-                    alerts.append(format_stop_alert(table.name, table.find_problem()))
+                    alerts.append(build_stop_alert(table.name, table.find_problem()))
         return alerts
 
     def explain_unpublished(self, db: Database, table: CatalogTable) -> str:

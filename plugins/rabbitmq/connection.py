@@ -10,6 +10,7 @@ from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
+from collect_node.plugin.remedies import THE_URL
 from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.network.tls import build_plain_scheme_error, create_client_context
 from plugins.rabbitmq.system import SYSTEM
@@ -130,7 +131,7 @@ def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
     match error:
         case errors.AuthenticationError() | errors.ProbableAuthenticationError():
             return Permanent(
-                f"{server} refused the login of {user or 'guest'}: check the user in url and the password",
+                f"{server} refused the login of {user or 'guest'}: check the user in {THE_URL} and the password",
                 code="credentials",
             )
         case errors.InvalidFrameError() if "Connection.OpenOk" in str(error):
@@ -151,4 +152,4 @@ def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
             return Retryable(f"{server} refused a message; is the queue full?", code="busy")
         case TimeoutError():
             return Retryable(f"{server} did not answer within {RESPONSE_TIMEOUT:g} s", code="unreachable")
-    return Retryable(f"the connection to {server} failed: {error}; check url and the network", code="unreachable")
+    return Retryable(f"the connection to {server} failed: {error}; check {THE_URL} and the network", code="unreachable")

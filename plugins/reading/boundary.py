@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Position, Since, ordering
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 
@@ -173,7 +174,7 @@ class BoundaryPlan(NamedTuple):
             return (
                 f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
                 "within lag of the cursor, which is too many to remember, and these rows have changed. Shorten lag or "
-                "give every sink a key, then run the task with --full-refresh"
+                f"give every sink a key, then {Rerun()}"
             )
         return (
             f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "

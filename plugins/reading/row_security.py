@@ -8,6 +8,7 @@ from typing import Annotated
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.options import about
+from collect_node.plugin.remedies import SetOption
 
 HIDDEN_ROWS = "hidden-rows"
 """The code of the error."""
@@ -31,8 +32,9 @@ def format_row_security(*, allow_hidden_rows: bool) -> str:
 
 def build_hidden_rows_error(label: str, text: str) -> Permanent:
     """Build the error. `label`: names the database. `text`: the message of the server, which names the table."""
+    remedy = SetOption("source.allow_hidden_rows", value=True, text="set allow_hidden_rows = true")
     return Permanent(
         f"{label}: {text}, so rows may be missing; give BYPASSRLS to the user, or to the owner of the view. "
-        "To read only the visible rows, set allow_hidden_rows = true",
+        f"To read only the visible rows, {remedy}",
         code=HIDDEN_ROWS,
     )

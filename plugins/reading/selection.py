@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
+from collect_node.plugin.faults import Fault
 from plugins.options.decoding import find_nearest_name
 from plugins.records import formats
 
@@ -180,4 +181,8 @@ def check_field_exists(field: str, columns: Sequence[str], source_name: str) -> 
     if field not in columns:
         near = find_nearest_name(field, columns)
         hint = f"; did you mean {near!r}?" if near else ""
-        raise Permanent(f"{source_name}: has no field {field!r}; it has: {', '.join(columns)}{hint}", code="field")
+        raise Permanent(
+            f"{source_name}: has no field {field!r}; it has: {', '.join(columns)}{hint}",
+            code="field",
+            fault=Fault(column=field),
+        )

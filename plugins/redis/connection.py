@@ -14,6 +14,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.errors import READ_ONLY
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
+from collect_node.plugin.remedies import THE_URL
 from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.network.tls import build_plain_scheme_error, create_client_context
 from plugins.options.kinds import LOGIN
@@ -165,7 +166,8 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
     match error:
         case errors.AuthenticationError():
             return Permanent(
-                f"{server} refused the login of {user or 'the default user'}: check the user in url and the password",
+                f"{server} refused the login of {user or 'the default user'}: "
+                f"check the user in {THE_URL} and the password",
                 code="credentials",
             )
         case errors.ResponseError() if str(error).startswith("no such key"):
@@ -179,7 +181,7 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
         case errors.ConnectionError() | errors.TimeoutError() | OSError():
             reason = re.sub(r"^Error \d+ connecting to \S+ ", "", str(error)).rstrip(".")
             return Retryable(
-                f"the connection to {server} failed: {reason}; check url and the network", code="unreachable"
+                f"the connection to {server} failed: {reason}; check {THE_URL} and the network", code="unreachable"
             )
         case errors.ReadOnlyError():
             return Retryable(f"{server}: {error} Connect to its primary", code=READ_ONLY)

@@ -77,7 +77,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             if _parse_id(last.id) < _parse_id(current.id):  # deleting entries never lowers the last id
                 self.context.warn(
                     "the source went back: the stream was restored or created anew, and its entries up to the id "
-                    f"{current.id} are missed; to copy all entries again, run `{self.context.refresh_command}`"
+                    f"{current.id} are missed; to copy all entries again, {self.context.refresh}"
                 )
             if checkpoint is None or removed > current.number:
                 lost = [Dropped(REMOVED, removed - current.number, expected=True)]

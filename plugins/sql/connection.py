@@ -28,6 +28,7 @@ from plugins.sql.url import (
     ConnectionSettings,
     DatabaseUrl,
     Dialect,
+    InvalidParameter,
     PasswordInUrl,
     ServerRole,
     Tls,
@@ -94,7 +95,8 @@ class SqlOptions(PluginOptions, kw_only=True):
                 "password", "is part of the URL", remedy='remove it there, and set password = { secret = "NAME" }'
             ) from None
         except ValueError as error:
-            raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
+            allowed = None if isinstance(error, InvalidParameter) else list_example_urls()
+            raise InvalidOption("url", str(error), allowed=allowed) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.parsed_url.path and self.password:

@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.errors import READ_ONLY
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.remedies import Remedy, format_remedy
 from plugins.network.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection
@@ -195,14 +197,15 @@ class ServerDatabase(Database):
     def _handle_read_only(self, text: str) -> CollectError:
         """Return the error for a refused write. A session may stay read-only, so the next attempt gets a new one."""
         if self._in_transaction and self._began_read_only:
-            return self._build_error(text, Permanent, "query", "a source may only read")
+            fault = Fault(cause="a source may only read")
+            return Permanent(f"{self.label}: {text}; {fault.cause}", code="query", fault=fault)
         if self._pool is not None:
             self._pool.expire_connections()
         remedy = "the database is read-only, so make it writable or connect to its primary"
         return self._build_error(text, Retryable, READ_ONLY, remedy)
 
-    def _build_error(self, text: str, kind: type[CollectError], code: str, remedy: str) -> CollectError:
-        return kind(f"{self.label}: {text}" + (f"; {remedy}" if remedy else ""), code=code)
+    def _build_error(self, text: str, kind: type[CollectError], code: str, remedy: Remedy) -> CollectError:
+        return kind(f"{self.label}: {text}" + (f"; {format_remedy(remedy)}" if remedy else ""), code=code)
 
 
 def detect_dead_peer(transport: asyncio.BaseTransport) -> None:

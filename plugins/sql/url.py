@@ -13,6 +13,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Retryable
 from collect_node.plugin.context import RaiseAlert, RenewedSecret
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.types import Field
 from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
@@ -24,7 +25,11 @@ from plugins.sql.legacy_dialect import supply_roles
 ENTRY_POINTS = "collect_node.sql_dialects"
 SUBQUERY_SUFFIX = f") AS {ALIAS}"
 """Follows a query, which is put in parentheses so that it can only be one statement that returns rows."""
-_UNTRUSTED_REMEDY = f'{CA_REMEDY}; to encrypt without this check, set tls = "on" and remove the parameters of the URL'
+_UNTRUSTED_REMEDY = (
+    *CA_REMEDY,
+    "; to encrypt without this check, ",
+    Phrase("tls-on", 'set tls = "on" and remove the parameters of the URL'),
+)
 
 Tls = Literal["off", "auto", "on", "verify"]
 _STRICTNESS = ("auto", "off", "on", "verify")
@@ -157,6 +162,10 @@ class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
         return self.path or self.server + (f"/{self.database}" if self.database else "")
 
 
+class InvalidParameter(ValueError):
+    """The error for a parameter of a URL. Its message lists what is allowed."""
+
+
 class PasswordInUrl(ValueError):
     """The URL contains the password."""
 
@@ -171,7 +180,7 @@ def parse_database_url(url: str) -> DatabaseUrl:
         raise ValueError(f"must begin with {', '.join(others)} or {last}")
     if not dialect.port:
         if not rest or rest.startswith("/"):
-            raise ValueError(f"must name a file below a root, as {dialect.example_url}")
+            raise ValueError(f"must name a file{Phrase('node-only', ' below a root')}, as {dialect.example_url}")
         return DatabaseUrl(dialect=dialect, path=rest)
     form = "must have the form scheme://user@host:port/database"
     parts = urlsplit(url)
@@ -216,13 +225,13 @@ def _read_parameters(query: str) -> tuple[dict[str, str], Tls]:
             raise PasswordInUrl
         if name in _TLS_PARAMETERS:
             if (wanted := _TLS_PARAMETERS[name].get(value.lower())) is None:
-                raise ValueError(f"allows only these values for {name}: {', '.join(_TLS_PARAMETERS[name])}")
+                raise InvalidParameter(f"allows only these values for {name}: {', '.join(_TLS_PARAMETERS[name])}")
             tls = choose_tls_mode(tls, wanted)
         elif name not in _OTHER_PARAMETERS:
             known = ", ".join([*_TLS_PARAMETERS, *_OTHER_PARAMETERS])
-            raise ValueError(f"has the unsupported parameter {name!r}; remove it. Supported are: {known}")
+            raise InvalidParameter(f"has the unsupported parameter {name!r}; remove it. Supported are: {known}")
         elif not re.fullmatch(_OTHER_PARAMETERS[name][0], value):
-            raise ValueError(f"allows only this for {name}: {_OTHER_PARAMETERS[name][1]}")
+            raise InvalidParameter(f"allows only this for {name}: {_OTHER_PARAMETERS[name][1]}")
     return dict(pairs), tls
 
 
@@ -306,7 +315,7 @@ def build_unreachable_error(settings: ConnectionSettings, error: BaseException) 
         return untrusted
     if "SSL" in str(error) and tls in ("on", "verify"):
         reason = "it does not encrypt connections"
-        remedy = f'the task asks for it with tls = "{tls}", or in its URL'
+        remedy = str(Phrase("tls-required", f'the task asks for it with tls = "{tls}", or in its URL'))
     else:
         reason = (isinstance(error, OSError) and describe_os_error(error)) or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"

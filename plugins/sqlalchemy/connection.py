@@ -15,6 +15,7 @@ from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
+from collect_node.plugin.remedies import THE_URL
 from plugins.network.net import get_route, is_command
 from plugins.options.credential_names import is_credential
 from plugins.reading import row_security
@@ -190,7 +191,7 @@ class DriverConnection:
         if not url.host:
             return url.set(database=str(self._context.roots.resolve(url.database or "")))
         if re.search(r"[;(){}=]", f"{url.username}{url.database}"):  # it could add to the driver's connection string
-            raise Permanent("the user and the database in url must not contain any of ;(){}=", code="options")
+            raise Permanent(f"the user and the database in {THE_URL} must not contain any of ;(){{}}=", code="options")
         if network is not None:
             await network.check_host(url.host, url.port or SYSTEM.ports.get(url.get_backend_name(), 0))
         return url
@@ -208,7 +209,7 @@ class DriverConnection:
             problem = f"the dialect or driver {url.drivername} is not installed ({error})"
             raise Permanent(f"{problem}; {remedy}", code="plugin") from None
         if engine.dialect.is_async:
-            raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in url", code="options")
+            raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in {THE_URL}", code="options")
         try:
             with _FIREBIRD_LOCK if url.get_backend_name() == "firebird" else contextlib.nullcontext():
                 self._db = engine.connect()

@@ -149,7 +149,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
         table = await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)))
-        obstacle = f"table {table.name!r} does not exist; run `{self.context.refresh_command}`"
+        obstacle = f"table {table.name!r} does not exist; {self.context.refresh}"
         return replace(
             stored,
             schema=table.schema,

@@ -205,7 +205,8 @@ class DestinationTable:
             )
             raise Permanent(
                 f"table {self.name!r} must be created again to change {changed}, but it has columns, indexes or "
-                f"constraints that the sink has not made; remove them, or run `{self._context.refresh_command}`",
+                "constraints that the sink has not made",
+                remedy=("remove them, or ", self._context.refresh),
                 code="schema-changed",
             )
         self._create_table(f"{INTERNAL_PREFIX}{self._store.target}", wanted, is_trial=True)
@@ -424,8 +425,8 @@ class DestinationTable:
             except ValueError as error:
                 cause = "" if self._context.site else f" ({error})"  # it may quote a value of another site
                 problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own}{cause}"
-                remedy = f"name its type in the sink's `types`, and run `{self._context.refresh_command}`"
-                raise Permanent(f"{problem}; {remedy}", code="schema-changed") from None
+                remedy = ("name its type in the sink's `types`, and ", self._context.refresh)
+                raise Permanent(problem, code="schema-changed", remedy=remedy) from None
         return loaded
 
     def _change_rows(

@@ -402,13 +402,13 @@ class Writer:
             had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
             if is_change and had_rows and not table.count_rows(1):
                 with self._names.blame(name):
-                    raise build_lost_rows_error(name, self._context.refresh_command)
+                    raise build_lost_rows_error(name, self._context.refresh)
         return tables
 
     def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:
         if task.loads.get(table, ("",))[0] != load:
-            remedy = f"to load it again, run `{self._context.refresh_command}`"
-            raise Permanent(f"the rows that were loaded for {table!r} are gone; {remedy}", code="sink-behind")
+            remedy = ("to load it again, ", self._context.refresh)
+            raise Permanent(f"the rows that were loaded for {table!r} are gone", code="sink-behind", remedy=remedy)
         return task.loads[table][1]
 
     def _swap_load(self, state: TargetState, table: DestinationTable, load: str) -> None:

@@ -58,7 +58,7 @@ async def find_pg_dump(version: int) -> str:
                 return program
     problem = f"pg_dump {newest} is too old for PostgreSQL {version}" if newest else "the program pg_dump is missing"
     packages = f"postgresql-client-{version} (Debian, Ubuntu), postgresql{version} (Red Hat) or libpq (Homebrew)"
-    raise Permanent(f"{problem}; install the package {packages}, and put it on PATH", code="pg_dump")
+    raise Permanent(problem, code="pg_dump", remedy=f"install the package {packages}, and put it on PATH")
 
 
 def _list_programs() -> list[str]:
@@ -71,7 +71,7 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
     """Let libpq connect as we do. The password stays off the command line, where other users could read it."""
     if settings.route.tunnel:
         remedy = "forward a local port with `ssh -L`, and name that port in the URL"
-        raise Permanent(f"pg_dump cannot use the connection's SSH tunnel; {remedy}", code="pg_dump")
+        raise Permanent("pg_dump cannot use the connection's SSH tunnel", code="pg_dump", remedy=remedy)
     url = settings.url
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     environment |= {

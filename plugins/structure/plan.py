@@ -20,7 +20,7 @@ Phase = Literal["tables", "indexes", "cutover", "validation", "finish"]
 - finish: fills materialized views, and turns on row-level security and scheduled events.
 """
 PHASES: tuple[Phase, ...] = get_args(Phase)
-LEAVE_OUT = "leave the table out"
+LEAVE_OUT = "leave the table out with --exclude"
 """The remedy that every finding about one table has."""
 
 

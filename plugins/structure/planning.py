@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
+from collect_node.plugin.remedies import Phrase
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Database
@@ -24,7 +25,7 @@ def explain_unsupported_pair(source: str, sink: str) -> str:
         return ""
     return (
         "a migration goes from PostgreSQL, MySQL, MariaDB or SQLite to PostgreSQL, or from MySQL to MySQL; "
-        "`collect copy` copies the rows between any other two"
+        f"{Phrase('copy')} copies the rows between any other two"
     )
 
 

@@ -53,9 +53,8 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
     try:
         entries = await dump_objects(source, [quote_table(source, name) for name in excluded], unreadable)
     except Permanent as error:
-        problem, _, remedy = str(error).partition("; ")
-        remedy = ", or ".join(filter(None, (remedy, "create the application's tables in the sink yourself")))
-        plan.findings.append(Finding("obstacle", "pg-dump", "", problem, remedy))
+        remedy = ", or ".join(filter(None, (error.remedy, "create the application's tables in the sink yourself")))
+        plan.findings.append(Finding("obstacle", "pg-dump", "", error.message, remedy))
         return plan
     entries, notes = await keep_revocations(source, sink, entries)
     plan.findings += notes

@@ -4,6 +4,7 @@ import re
 
 from collect_node.plugin import Permanent, Type
 from collect_node.plugin.context import SITE
+from collect_node.plugin.remedies import Rerun
 
 SITE_TYPES = {SITE: Type("text", length=63)}
 """Takes precedence over the option `types`, and over the type that the name of a site seems to have."""
@@ -25,10 +26,10 @@ def build_missing_column_error(table: str) -> Permanent:
     return Permanent(f"{problem}; {remedy}", code="table-taken")
 
 
-def build_lost_rows_error(table: str, refresh_command: str) -> Permanent:
+def build_lost_rows_error(table: str, refresh: Rerun) -> Permanent:
     """Another site may have created a dropped table again, so a mirror must look for its own rows."""
     problem = f"table {table!r} was dropped or emptied, so the copy of this site is incomplete"
-    return Permanent(f"{problem}; to load it again, run `{refresh_command}`", code="sink-behind")
+    return Permanent(problem, code="sink-behind", remedy=("to load it again, ", refresh))
 
 
 def build_collation_error(table: str) -> Permanent:

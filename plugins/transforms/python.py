@@ -31,7 +31,7 @@ from collect_node.plugin import (
 from collect_node.plugin.data import TransformNames
 from collect_node.plugin.functions import (
     SOCKET_SUFFIX,
-    Fault,
+    FunctionFault,
     InputKind,
     InvalidFunction,
     LocalFunction,
@@ -39,6 +39,7 @@ from collect_node.plugin.functions import (
     send_message,
 )
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.remedies import SET_KEY, Phrase
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, FunctionCode
 from plugins.transforms.function_threads import submit_call, take_turn
 
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_OWN_KEY = "set key (--key in `collect copy`) to the fields that identify a row afterwards"
+_OWN_KEY = "to the fields that identify a row afterwards"
 
 
 class PythonOptions(PluginOptions, kw_only=True):
@@ -83,10 +84,10 @@ class CallerFunction:
         description: tuple[str, InputKind, bool] = self._send_request(None)
         self.name, self.takes, self.is_generator = description
 
-    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | Fault]:
+    def call_with_rows(self, rows: Iterable[Record]) -> list[list[Record] | FunctionFault]:
         return list(self._send_request(list(rows)))
 
-    def call_with_table(self, table: "pa.Table") -> "pa.Table | Fault | None":
+    def call_with_table(self, table: "pa.Table") -> "pa.Table | FunctionFault | None":
         return self._send_request(table)
 
     def _send_request(self, argument: Any) -> Any:
@@ -140,7 +141,7 @@ class PythonTransform(Transform[PythonOptions]):
         if code.digest != self.options.digest:
             raise InvalidFunction(
                 f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
-                "it: repeat `collect copy`, or on a mesh run `collect task apply FILE`"
+                f"it: {Phrase('apply')}"
             )
         return code.choose_thread(self.context.functions), lambda: LocalFunction(code.load_function())
 
@@ -152,7 +153,7 @@ class PythonTransform(Transform[PythonOptions]):
 
         return submit_call(self._thread_key, call_unless_cancelled).result()
 
-    def _iter_outcomes(self, records: Sequence[Record]) -> Iterator[list[Record] | Fault]:
+    def _iter_outcomes(self, records: Sequence[Record]) -> Iterator[list[Record] | FunctionFault]:
         rows = iter(records)
         remaining = len(records)
         while remaining:
@@ -169,7 +170,7 @@ class PythonTransform(Transform[PythonOptions]):
         origins: list[int] = []
         rejected = []
         for index, outcome in enumerate(self._iter_outcomes(batch.records)):
-            if not isinstance(outcome, Fault):
+            if not isinstance(outcome, FunctionFault):
                 self._check_row_key(batch.schema.key, batch.records[index], outcome)
                 records += outcome
                 origins += [index] * len(outcome)
@@ -193,12 +194,12 @@ class PythonTransform(Transform[PythonOptions]):
             keys = [repr([row[name] for name in own]) for row in rows if own and row.keys() >= set(own)]
             if len(set(keys)) < len(keys):
                 problem = f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row"
-                raise Permanent(f"{problem}, so only one would be stored; {_OWN_KEY}", code="key")
+                raise Permanent(f"{problem}, so only one would be stored; {SET_KEY} {_OWN_KEY}", code="key")
 
     def _give_up_key(self, reason: str) -> None:
         if self.context.needs_source_key:
             problem = f"{self._function.name} {reason}, by which the sink updates its rows"
-            raise Permanent(f"{problem}; leave the key as it is, or {_OWN_KEY}", code="key")
+            raise Permanent(f"{problem}; leave the key as it is, or {SET_KEY} {_OWN_KEY}", code="key")
         self._has_lost_key = True
 
     def _apply_to_table(self, batch: Batch) -> Batch:
@@ -208,9 +209,9 @@ class PythonTransform(Transform[PythonOptions]):
         table = None
         if given.table.num_columns:
             table = self._call_in_thread(lambda: self._function.call_with_table(given.table))
-        if isinstance(table, Fault) and given.table.num_rows:
+        if isinstance(table, FunctionFault) and given.table.num_rows:
             raise Permanent(self._describe_fault(table), code="function")
-        if table is None or isinstance(table, Fault):  # a function need not expect an empty batch
+        if table is None or isinstance(table, FunctionFault):  # a function need not expect an empty batch
             return replace(batch, records=[], rejected=given.rejected, schema=Schema((), batch.schema.key))
         try:
             records, schema = given.restore_types(table)
@@ -220,7 +221,7 @@ class PythonTransform(Transform[PythonOptions]):
             self._give_up_key(reason)
         return replace(batch, records=records, rejected=given.rejected, schema=schema)
 
-    def _describe_fault(self, fault: Fault) -> str:
+    def _describe_fault(self, fault: FunctionFault) -> str:
         """The text of an exception may spell a value in any way, so it is left out if the value is to be masked."""
         if fault.detail and self.context.hides_values:
             return f"{fault.summary}; its message is not shown, because it may contain a masked value"

@@ -21,6 +21,7 @@ from collect_node.plugin import (
 from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.types import NULL
 from collect_node.plugin.values import to_json_value
 
@@ -96,8 +97,7 @@ class SchemaTransform(Transform[SchemaOptions]):
             add = "add it to fields, or " if options.fields else ""
             raise Permanent(
                 f"the source has a new field {_qualify_field(stream, new[0])!r}; {add}set new_fields to evolve to "
-                "accept it, or to discard to leave it out, then run `collect task apply FILE` and "
-                "`collect task retry TASK`",
+                f"accept it, or to discard to leave it out, then {Phrase('apply-and-retry')}",
                 code="schema",
             )
         if known and options.new_fields != "evolve":  # a field may be declared although no record has it

@@ -41,6 +41,7 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.data import SelectorMatches
+from collect_node.plugin.remedies import SET_KEY
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.session import MAX_REDIRECTS
@@ -51,7 +52,7 @@ from plugins.web.items import ItemRecorder, SelectorTally, has_value, hash_value
 from plugins.web.losses import was_url_read
 from plugins.web.options import CrawlOptions, StreamOptions, choose_key, has_items, is_url_pattern
 from plugins.web.page import WebPage, reserve_parser_memory
-from plugins.web.review import LOST_PAGES_REMEDY, CrawlReview
+from plugins.web.review import CrawlReview, suggest_smaller_result
 from plugins.web.urls import (
     CrawlScope,
     compile_path_patterns,
@@ -414,7 +415,7 @@ class _Crawl:
             stream = f"{self._options.stream}: " if self._options.stream else ""
             self._context.warn(
                 f"{stream}items were left out that have the same {', '.join(choose_key(self._options))} as an earlier "
-                "one, but other values; to keep them, set key to fields that tell them apart"
+                f"one, but other values; to keep them, {SET_KEY} to fields that tell them apart"
             )
 
     async def _read_detail(self, entry: _ItemEntry) -> Record | Dropped | CollectError:
@@ -479,7 +480,7 @@ class _Crawl:
             raise outcome
         must_read = not self._options.max_lost_pages and was_url_read(self._history.results or {}, visit.url)
         if isinstance(outcome, Retryable) and must_read:
-            raise Retryable(f"{outcome}; the last crawl could read it. {LOST_PAGES_REMEDY}", code=outcome.code)
+            raise Retryable(f"{outcome}; the last crawl could read it. {suggest_smaller_result()}", code=outcome.code)
         if (
             _is_page_refused(outcome)
             and visit.url not in self._seeds

@@ -20,6 +20,7 @@ from yarl import URL
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Record, Retryable, Source
 from collect_node.plugin.options import MaybeSecret, about, check_headers, require_package
+from collect_node.plugin.remedies import THE_URL, Phrase
 from collect_node.plugin.types import build_schema
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
@@ -101,7 +102,7 @@ def _parse_cursor(cursor: Any) -> list[str]:
         case [str(hashes)]:
             return hashes.split()
     raise Permanent(
-        f"the cursor {cursor!r:.100} is not a list of entries; restore the state with `collect state set --file`",
+        f"the cursor {cursor!r:.100} is not a list of entries; {Phrase('set-state')}",
         code="options",
     )
 
@@ -133,7 +134,9 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
     body = _REFERENCES.sub(_join_surrogates, response.body)
     parsed = feedparser.parse(io.BytesIO(body), response_headers=headers)
     if not parsed.get("version"):
-        raise Retryable(f"{response.request}: no RSS or Atom feed; check url: {response.excerpt}", code="unreadable")
+        raise Retryable(
+            f"{response.request}: no RSS or Atom feed; check {THE_URL}: {response.excerpt}", code="unreadable"
+        )
     if parsed.bozo and not _CLOSING_TAG.search(response.body[-4096:].replace(b"\0", b"")):
         raise Retryable(f"{response.request}: the feed is cut off", code="unreadable")
     if len(parsed.entries) > MAX_ENTRIES:

@@ -19,6 +19,7 @@ import msgspec
 
 from collect_node.plugin import Position, Record, Retryable
 from collect_node.plugin.context import Cache
+from collect_node.plugin.remedies import Phrase
 
 SEGMENT_TTL = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""
@@ -144,7 +145,7 @@ class Frontier:
         if not (hits := await self._cache.get("frontier", [name], durable=True)):
             raise Retryable(
                 "no live node has the frontier of this crawl; start the missing nodes, "
-                "or crawl anew with `collect run`",
+                f"or crawl anew {Phrase('new-run')}",
                 code="frontier",
             )
         return msgspec.json.decode(zlib.decompress(hits[name]), type=tuple[str, list[FrontierEntry]])

@@ -8,6 +8,7 @@ from typing import NoReturn
 import msgspec
 
 from collect_node.plugin import Permanent, PluginContext
+from collect_node.plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from plugins.web.frontier import RECORDED_KINDS, Frontier, ItemState
 from plugins.web.history import CrawlHistory
@@ -23,12 +24,13 @@ from plugins.web.options import CrawlOptions, has_items
 from plugins.web.page import WebPage
 from plugins.web.visitor import PageFetcher, is_page_gone
 
+_PREVIEW = Phrase("preview")
 MAX_PROBES = 10
 """How many missing pages are requested to see whether a site that has shrunk has really removed them."""
-RESET_COMMANDS = "`collect state reset` or `collect copy --full-refresh`"
-LOST_PAGES_REMEDY = (
-    f"To accept a smaller result once, use {RESET_COMMANDS}; to tolerate such losses, set max_lost_pages"
-)
+
+
+def suggest_smaller_result() -> str:
+    return f"To accept a smaller result once, use {Phrase('reset-state')}; to tolerate such losses, set max_lost_pages"
 
 
 class CrawlReview:
@@ -58,8 +60,8 @@ class CrawlReview:
         problem = self._find_broken_items() or self._recorder.find_broken_field(edited=self._history.edited)
         if problem := problem or self._recorder.find_rejected_majority():
             await self._refuse_result(
-                f"{problem}. The last result stays. Correct the task with the help of `collect try`. If the site is "
-                f"right, use {RESET_COMMANDS}, or give the field `optional = true`",
+                f"{problem}. The last result stays. Correct the task with the help of {_PREVIEW}. If the site is "
+                f"right, use {Phrase('reset-state')}, or give the field `optional = true`",
                 "selector",
             )
         losses = await self._count_lost_pages(seeds)
@@ -69,7 +71,7 @@ class CrawlReview:
             what = "the last result has" if self._history.results else "the last result may have"
             await self._refuse_result(
                 f"the crawl could not read {format_count(losses.count, 'page')} that {what}, so that result stays; "
-                f"for example {url}: {reason}. Crawl again with `collect run`. {LOST_PAGES_REMEDY}",
+                f"for example {url}: {reason}. Crawl again {Phrase('new-run')}. {suggest_smaller_result()}",
                 "lost-pages",
             )
         self._warn_of_empty_selectors()
@@ -115,9 +117,9 @@ class CrawlReview:
         stream = f"{self._options.stream}: " if self._options.stream else ""
         if not self._frontier.items and (self._selector or self._options.store):
             pages = format_count(len(self._frontier.results), "page")
-            self._context.warn(f"{stream}{self._describe_selector()} finds nothing in {pages}; see `collect try`")
+            self._context.warn(f"{stream}{self._describe_selector()} finds nothing in {pages}; see {_PREVIEW}")
         if names := self._recorder.list_empty_fields():
-            self._context.warn(f"{stream}no record has a value for {', '.join(names)}; see `collect try`")
+            self._context.warn(f"{stream}no record has a value for {', '.join(names)}; see {_PREVIEW}")
         if self._history.results is None and self._recorder.is_incremental:
             self._context.warn(f"{stream}the last crawl is no longer known, so every item was collected again")
 

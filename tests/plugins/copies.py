@@ -141,5 +141,5 @@ class CopyRunner:
         await plugin.initialize(msgspec.structs.replace(context, alert=self._record_alert))
         return plugin
 
-    async def _record_alert(self, text: str, **_: bool) -> None:
+    async def _record_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)

@@ -12,7 +12,7 @@ import msgspec
 from collect_node.platform.sockets import inherit_socket
 from collect_node.plugin import CollectError, Schema
 from collect_node.schema.channel import HEADER, FrameKind
-from collect_node.schema.tasks import Task
+from collect_node.schema.tasks import ErrorEntry, Task
 from node.cli.copy import files
 from node.cli.copy.copier import Copier
 from node.cli.copy.messages import CopyFailed
@@ -85,7 +85,7 @@ class _CallerCopier(Copier):
     async def _finish_transfer(self) -> None:
         """Called when the run has succeeded and the node has stopped."""
 
-    def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
+    def _find_fatal_error(self, task: Task, errors: list[ErrorEntry]) -> CopyFailed | None:
         if self._transfer is not None and self._transfer.done():
             self._transfer.result()
         return super()._find_fatal_error(task, errors)

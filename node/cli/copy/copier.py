@@ -27,7 +27,7 @@ from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
-from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, Task
+from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import (
@@ -262,7 +262,7 @@ class Copier:
             if report.state == "done":
                 break
             if attempt == INSPECT_ATTEMPTS or not (report.retryable and report.code.startswith(("http-", "busy"))):
-                raise CopyFailed(report.error, report.code)
+                raise CopyFailed(report.error, report.code, fault=report.fault)
             await asyncio.sleep(min(report.after or attempt / 2, 60))
         inspection = InspectJob.read_result(report)
         self.result.warnings += inspection.warnings
@@ -595,8 +595,7 @@ class Copier:
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
                 retried = reader.live_run.find_retried_shard() if reader.live_run else None
-                causes = [(error.code, error.reason) for error in errors]
-                fatal = None if task.state in TERMINAL else self._find_fatal_error(task, causes)
+                fatal = None if task.state in TERMINAL else self._find_fatal_error(task, errors)
                 bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
                 if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
@@ -620,13 +619,13 @@ class Copier:
         """Whether the copy has caught up once, and now waits for changes."""
         return False
 
-    def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
+    def _find_fatal_error(self, task: Task, errors: list[ErrorEntry]) -> CopyFailed | None:
         if problem := self._node.health.explain_disk_problem():
             return CopyFailed(f"the state cannot be saved: {problem}; free some space", "disk-full")
         if task.state == "paused" or (task.reason or "").startswith(NO_NODE):
             return CopyFailed(task.reason or "the copy cannot run", "worker-died")
         if self._is_following:
-            errors = [(code, reason) for code, reason in errors if not is_outage(code)]
+            errors = [error for error in errors if not is_outage(error.code)]
         has_begun = task.run is not None and task.run.records.read > 0
         # The inspection has connected to the source and to such sinks, so their addresses are right.
         sinks = [sink["plugin"] for sink in self._job.task.spec.sink]
@@ -634,7 +633,8 @@ class Copier:
         fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
         if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
             fatal = (*fatal, READ_ONLY)
-        return next((CopyFailed(reason, code) for code, reason in errors if code in fatal), None)
+        failures = (CopyFailed(error.reason, error.code, fault=error.fault) for error in errors if error.code in fatal)
+        return next(failures, None)
 
     def _save_dead_letters(self) -> list[DeadLetterItem]:
         """Write the rejected records to their file, name that in the result, and return them."""
@@ -657,7 +657,7 @@ class Copier:
             raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
         if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):
             reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
-            raise CopyFailed(reason or f"the copy was {task.state}", code)
+            raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
         self._deliver_files(is_empty=self._check_empty_file(task))
         self._has_written_rows |= bool(task.run and task.run.records.written)
         for row in task.streams:

@@ -24,7 +24,7 @@ from collect_node.platform.paths import require_valid_name, to_native_path, to_p
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
-from plugins.files.outputs import adopt_single_file, locate_parts
+from plugins.files.outputs import WORK_SUFFIX, adopt_single_file, locate_parts
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
 from plugins.tables.names import INTERNAL_PREFIX
@@ -32,7 +32,6 @@ from state.storage.durable import replace_file
 
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
-WORK_SUFFIX = ".collect"
 _WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
 _NO_ROWS = "no rows"
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}

@@ -16,7 +16,7 @@ from collect_node.schema.tasks import Task
 from node.cli.copy.change_events import AT_THE_END
 from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
-from node.cli.copy.messages import CopyFailed, translate_message, translate_table_refresh
+from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
 from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
@@ -38,15 +38,11 @@ UNKNOWN_SLOT_WARNING = (
 
 
 class StatusDisplay(ProgressBars):
-    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date.
+    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date."""
 
-    `translate`: rewrites a message before the usual rules.
-    """
-
-    def __init__(self, *, is_terminal: bool, translate: Callable[[str], str] = str) -> None:
+    def __init__(self, *, is_terminal: bool) -> None:
         super().__init__((), is_shown=False)
         self._is_terminal = is_terminal
-        self._translate = translate
         self._status_at = time.monotonic()
         self._retried = ""
 
@@ -54,7 +50,7 @@ class StatusDisplay(ProgressBars):
         self.print_status("")
 
     def print_event(self, text: str) -> None:
-        print("\r\x1b[K" * self._is_terminal + translate_message(self._translate(text)), file=sys.stderr, flush=True)
+        print("\r\x1b[K" * self._is_terminal + format_message(text), file=sys.stderr, flush=True)
 
     def print_retry(self, error: str) -> None:
         """Print an error after which the copy is trying again, unless it is the last one. "": there is none now."""
@@ -82,9 +78,8 @@ class FollowDisplay(StatusDisplay):
         format_drop: Callable[[str], str] | None,
         continues: bool,
         ends_at_once: bool,
-        translate: Callable[[str], str],
     ) -> None:
-        super().__init__(is_terminal=is_terminal, translate=translate)
+        super().__init__(is_terminal=is_terminal)
         self._node = node
         self._format_drop = format_drop
         self._continues = continues
@@ -182,7 +177,7 @@ class Follower(Copier):
                 raise CopyFailed(reason, "interrupted", INTERRUPTED) from None
             self._finish_run(describe_with_streams(self._node.open_task()), "")
         finally:
-            self.result.warnings = [self._translate(text) for text in self.result.warnings if text != RESUMED_WARNING]
+            self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
             if self._display is not None and self._keeps_slot:
                 self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
 
@@ -202,10 +197,6 @@ class Follower(Copier):
 
     def _can_hand_over(self, task: Task) -> bool:  # noqa: ARG002 -- its run has no end
         return True
-
-    def _translate(self, text: str) -> str:
-        """With a temporary slot, no call can load a single table."""
-        return text if self._has_temporary_slot else translate_table_refresh(text)
 
     @property
     def _loaded_mark(self) -> Path:
@@ -230,7 +221,7 @@ class Follower(Copier):
         await super()._prepare_run()
         self._continues = self._loaded_mark.exists()
         for warning in self.result.warnings:
-            print(f"warning: {translate_message(warning)}", file=sys.stderr)
+            print(f"warning: {format_message(warning)}", file=sys.stderr)
 
     async def _start_over(self) -> None:
         if self._options.streams:
@@ -277,7 +268,6 @@ class Follower(Copier):
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
-            translate=self._translate,
         )
         return self._display
 
@@ -296,7 +286,7 @@ class Follower(Copier):
             CopiedTable(
                 name=name,
                 destination=describe_sink(fill_stream_name(sink, name)),
-                error=translate_message(self._translate(state.reason)) if state.shown_status == "stopped" else None,
+                error=format_message(state.reason) if state.shown_status == "stopped" else None,
             )
             for name, state in sorted(position.tables.items())
         ]

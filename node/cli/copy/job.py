@@ -39,7 +39,6 @@ from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
-from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
 from node.spec.streams import name_stream_folder
 from node.systems import find_table_option
@@ -352,7 +351,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
     try:
         return check_local_configs(SpecChecker(registry, context).check_file(table), list_programs(config))
     except InvalidSpec as error:
-        if own := next((item for item in error.items if item.message.startswith(OWN_TABLES)), None):
+        if own := next((item for item in error.items if item.code == "own-tables"), None):
             remedy = "choose another database, schema or table"
             if reads_all_schemas(table["source"]):
                 remedy = "choose another database, or copy one schema into another with --schema and --sink-table"

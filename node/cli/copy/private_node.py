@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin.faults import WAITING
 from collect_node.schema.backup import TaskHistory
 from gossip.member import Member, MemberState
 from node.calls import handles
@@ -81,7 +82,7 @@ class AlertCollector(Service):
     async def _keep_alert(self, call: RaiseAlert) -> None:
         if call.end == "now":
             self.texts = [text for text in self.texts if text != call.text]
-        elif not call.text.startswith("waiting for "):
+        elif call.fault.cause != WAITING:
             self.texts.append(call.text)
         elif call.text != self._awaited:
             self._awaited = call.text

@@ -93,7 +93,7 @@ class Repeater(Copier):
         report = await self._node.inspect_task(BacklogJob.from_task(self._node.open_task().live_task))
         if report.state != "done":
             self._failures += 1
-            raise CopyFailed(report.error, report.code)
+            raise CopyFailed(report.error, report.code, fault=report.fault)
         self._failures = 0
         return BacklogJob.read_result(report)
 

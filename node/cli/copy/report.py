@@ -11,7 +11,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.cli.copy.files import shorten_paths
-from node.cli.copy.messages import translate_message
+from node.cli.copy.messages import format_message
 from node.cli.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from node.systems import find_table_option
@@ -73,7 +73,7 @@ class ProgressBars:
             share = task.run.progress if not stream.name else stream.records and min(rows / stream.records, 0.99)
             share = 1.0 if state in TERMINAL else share
             is_visible = len(self._bars) <= MAX_BARS or (state == "running" and status is not None)
-            note = f"retrying: {translate_message(retried)}" if retried and state == "running" else ""
+            note = f"retrying: {format_message(retried)}" if retried and state == "running" else ""
             total = 1.0 if share else None
             rate = "" if state in TERMINAL else self._format_rate(bar, rows)
             self._progress.update(
@@ -162,7 +162,7 @@ def add_run(
             result.tables.append(table := CopiedTable(name=name, destination=place))
         table.rows += 0 if error else records.written
         table.dead_letters += records.dead
-        table.error = error and translate_message(error)
+        table.error = error and format_message(error)
         changed = {
             f"{stream}: {reason.removeprefix(f'{stream}.')}" if stream else reason: count
             for reason, count in records.changed_values.items()

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from http import HTTPStatus
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from collect_node.client.variables import escape_variables
 from collect_node.platform.files import lock_file, open_descriptor
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
 from collect_node.plugin.functions import SOCKET_SUFFIX
+from collect_node.plugin.remedies import use_wording
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopiedTable, CopyFailure, CopyResult
@@ -35,7 +37,13 @@ from node.cli.copy.arguments import (
     split_by_table,
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
-from node.cli.copy.messages import CopyFailed, translate_message, translate_null_remedy
+from node.cli.copy.messages import (
+    ARGUMENT_WORDING,
+    COMMAND_WORDING,
+    STREAM_WORDING,
+    CopyFailed,
+    format_message,
+)
 from node.cli.copy.receipts import note_saved_task, read_receipt
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
@@ -111,20 +119,21 @@ def run_copies(
     )
     code = OK
     try:
-        with keep_only_critical_logs(), _translate_errors(), _create_scratch_folder() as scratch:
+        with (
+            keep_only_critical_logs(),
+            use_wording(ARGUMENT_WORDING if arguments.sink else COMMAND_WORDING),
+            _translate_errors(),
+            _create_scratch_folder() as scratch,
+        ):
             (_copy_tables if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
     except CommandError as error:
-        message = "\n".join(translate_message(line, has_file=not arguments.sink) for line in str(error).split("\n"))
+        message = "\n".join(map(format_message, str(error).split("\n")))
         code = error.code
-        reason = error.reason if isinstance(error, CopyFailed) else "usage"
-        result.error = CopyFailure(code=reason, message=message)
+        reason, fault = (error.reason, error.fault) if isinstance(error, CopyFailed) else ("usage", None)
+        result.error = CopyFailure(code=reason, message=message, fault=fault)
     if result.error is None and (failed := [table.name for table in result.tables if table.error]):
         result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
-    result.warnings = [*dict.fromkeys(translate_message(text, has_file=not arguments.sink) for text in result.warnings)]
-    result.changed_values = {
-        translate_null_remedy(reason) if arguments.sink else reason: count
-        for reason, count in result.changed_values.items()
-    }
+    result.warnings = [*dict.fromkeys(map(format_message, result.warnings))]
     places = [*dict.fromkeys(table.destination for table in result.tables)]
     result.destination = result.destination if len(places) > 1 and result.destination else ", ".join(places)
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
@@ -149,7 +158,8 @@ def _translate_errors() -> Iterator[None]:
             "state",
         ) from None
     except (OSError, Refused, CannotStart, LogDamaged, UnreadableStorage) as error:
-        is_full = error.errno == errno.ENOSPC if isinstance(error, OSError) else "are free" in str(error)
+        is_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
+        is_full |= isinstance(error, Refused) and error.problem.status == HTTPStatus.INSUFFICIENT_STORAGE
         remedy = f"the state of copies is in {files.locate_state_folder()}, which XDG_STATE_HOME changes"
         raise CopyFailed(f"{error}; {remedy}", "disk-full" if is_full else "state") from None
 
@@ -199,7 +209,7 @@ def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, 
             if error.reason == NO_PARTS:
                 result.warnings.append(f"{name} was left out, because it has no rows and no columns")
             else:
-                result.tables.append(CopiedTable(name=name, destination="", error=translate_message(str(error))))
+                result.tables.append(CopiedTable(name=name, destination="", error=format_message(str(error))))
         for copied in result.tables[known:]:
             copied.name = name
 
@@ -228,14 +238,15 @@ def _copy_addresses(
         try:
             return _run_jobs_for_source(prepare, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
-            role = "sink" if str(error).startswith("sink") else "source"
+            role = (error.fault and error.fault.side) or "source"
             if error.reason != "credentials":
                 raise
             if prompts and sys.stderr.isatty():
-                print(translate_message(str(error)), file=sys.stderr)
+                print(format_message(str(error)), file=sys.stderr)
             if prompts == MAX_PROMPTS or (completed := prompt_password(connections[role])) is None:
                 remedy = describe_password_sources(connections[role].url)
-                raise CopyFailed("; ".join(filter(None, [str(error), remedy])), error.reason) from None
+                text = "; ".join(filter(None, [str(error), remedy]))
+                raise CopyFailed(text, error.reason, fault=error.fault) from None
             connections[role] = completed
     return None
 
@@ -299,7 +310,7 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         except CopyFailed as error:
             failures.append(error if len(jobs) == 1 else CopyFailed(f"{job.task.name}: {error}", error.reason))
     if failures:
-        raise CopyFailed("\n".join(map(str, failures)), failures[0].reason, failures[0].code)
+        raise CopyFailed("\n".join(map(str, failures)), failures[0].reason, failures[0].code, fault=failures[0].fault)
 
 
 def _run_jobs(
@@ -309,7 +320,8 @@ def _run_jobs(
         follows = registry.get_source(job.task.spec.source["plugin"]).captures_changes
         if options.streams and not follows:
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
-        with lock_job(job), start_workers(job, registry):
+        loads_singly = follows and not job.task.spec.source.get("temporary_slot")
+        with lock_job(job), use_wording(STREAM_WORDING if loads_singly else {}), start_workers(job, registry):
             if not options.full_refresh or options.streams:
                 _refuse_handed_copy(job)
             result.warnings += job.task.hints
@@ -373,6 +385,7 @@ def _prepare_saved_task(
     return draft, job
 
 
+@use_wording(ARGUMENT_WORDING)
 def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
     if arguments.channel:

@@ -12,12 +12,13 @@ from msgspec.structs import replace
 
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import ShardPlan
+from collect_node.plugin.remedies import use_wording
 from collect_node.schema.diff import DiffResult
 from node.calls import Call
 from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import CopyJob, prepare_jobs
-from node.cli.copy.messages import translate_message
+from node.cli.copy.messages import ARGUMENT_WORDING, format_message
 from node.cli.failures import UsageError
 from node.cli.inputs import confirm_losses
 from node.cli.tasks.trial import open_job
@@ -38,7 +39,13 @@ from node.spec.companions import REQUESTED, Comparison, build_companion, explain
 from plugins.registry import Registry
 from state.facts import StreamState
 
+DIFF_WORDING = ARGUMENT_WORDING | {
+    "rerun": "repeat the copy with{option}",
+    "source.allow_hidden_rows": "add --set {setting}, or for the sink --set sink.allow_hidden_rows=true",
+}
 
+
+@use_wording(DIFF_WORDING)
 def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: float | None) -> DiffResult:
     """Compare the two ends of a copy. Raises CommandError."""
     if STANDARD_STREAM in (arguments.source, arguments.sink):
@@ -64,8 +71,8 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
         result = run_standard_loop(_compare_copy(job, comparison, rate))
     for stream in result.streams:
         if stream.error:
-            stream.error = translate_message(stream.error).replace("command with --full-", "copy with --full-")
-        stream.notes = [*map(translate_message, stream.notes)]
+            stream.error = format_message(stream.error)
+        stream.notes = [*map(format_message, stream.notes)]
     return result
 
 
@@ -145,7 +152,9 @@ async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     source = await plugins.create_source()
     try:
         if collects_several_streams(plugins.facts, source):
-            plans = await RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False)).choose_streams(source)
+            plans = await RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)}).choose_streams(
+                source
+            )
         else:
             plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream])]
     finally:

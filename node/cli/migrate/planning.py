@@ -132,10 +132,9 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
     try:
         preview = await source.preview_changes(replace(context.changes, refuses_tables=True))
     except Permanent as error:
-        message = str(error).replace('set publication = "collect"', "add --publication collect")
         return [
             *findings,
-            Finding("obstacle", "follow", "", message, "do that, or stop the application, and leave out --follow"),
+            Finding("obstacle", "follow", "", str(error), "do that, or stop the application, and leave out --follow"),
         ]
     finally:
         await source.shutdown()

@@ -15,7 +15,7 @@ from node.cli.copy.files import shorten_paths
 from node.cli.failures import sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status
 from plugins.migration.record import MigrationRecord, MigrationReport
-from plugins.structure.plan import LEAVE_OUT, Finding
+from plugins.structure.plan import Finding
 from plugins.tables.definitions import abbreviate_names
 
 _ROUTES = {
@@ -148,7 +148,7 @@ def _format_findings(title: str, findings: Iterable[Finding], *, has_remedies: b
     lines = []
     for finding in findings:
         lines.append(f"  {finding.name}: {finding.message}")
-        remedies = [finding.remedy.replace(LEAVE_OUT, f"{LEAVE_OUT} with --exclude")] if finding.remedy else []
+        remedies = [finding.remedy] if finding.remedy else []
         if finding.severity == "loss":
             remedies.append(f"accept it with --accept {shlex.quote(finding.name)}")
         if remedies and has_remedies:

@@ -10,8 +10,9 @@ import msgspec
 
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin.remedies import use_wording
 from collect_node.schema.losses import Loss
-from node.cli.copy.messages import CopyFailed, translate_message
+from node.cli.copy.messages import ARGUMENT_WORDING, CopyFailed, format_message
 from node.cli.copy.session import run_until_signal
 from node.cli.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.cli.inputs import confirm_losses
@@ -31,11 +32,17 @@ LOCK_SECONDS = 3.0
 """How long to wait for the lock. The server needs a moment to notice that its last holder was killed."""
 HANDOVER_SECONDS = 10.0
 """How long the record stays after the verdict for a command that has asked for the cut-over, but does not read it."""
+MIGRATION_WORDING = ARGUMENT_WORDING | {
+    "full-refresh": "give the migration up, and begin again",
+    "source.publication": "add --publication collect",
+    "table-retry": "",
+}
 MAX_RETRY_SECONDS = 30.0
 """The wait after a lost connection begins at one second, and doubles up to this."""
 _VALIDATING = "Validating the foreign keys. The application can run meanwhile."
 
 
+@use_wording(MIGRATION_WORDING)
 def run_migration(arguments: MigrationArguments, output: str) -> int:
     """Run the command, print its report, and return the exit code."""
     tune_arrow()
@@ -85,7 +92,7 @@ class MigrationSession:
                     record = self._unfinished
                     if record is None or record.report or not self._arguments.follow or self._arguments.give_up:
                         raise
-                    print_event(f"retrying: {translate_message(str(error))}")
+                    print_event(f"retrying: {format_message(str(error))}")
                 has_worked = time.monotonic() - started > MAX_RETRY_SECONDS
                 self._retry_seconds = 1 if has_worked else min(2 * self._retry_seconds or 1, MAX_RETRY_SECONDS)
                 await asyncio.sleep(self._retry_seconds)
@@ -109,7 +116,7 @@ class MigrationSession:
 
     def report_failure(self, message: str, code: int) -> int:
         """Print an error with the ways to go on, and return the exit code."""
-        self.report.error = "\n".join(map(translate_message, message.split("\n")))
+        self.report.error = "\n".join(map(format_message, message.split("\n")))
         print_event(self.report.error)
         if self.report.verdict == "safe to switch":
             print_event("The verdict stands, but the clean-up is not complete. The same command continues it.")

@@ -12,6 +12,8 @@ import msgspec
 
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from state.facts import BoundNames, Drops, Fields, SinkWrites, StageTimes, StreamPlan, StreamProfile, StreamState
@@ -225,7 +227,7 @@ def explain_unusable_run(read: int, written: int, drops: Drops, *, min_records: 
         return (
             f"the run has {format_count(written, 'record')}, but at least {min_records:,} are expected; "
             "what was published before stays. "
-            f"If this is right, set expect.records = {written}"
+            f"If this is right, {SetOption('expect.records', written)}"
         )
     return ""
 
@@ -290,7 +292,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
     "done"      a shard, solo or publish job has finished: position, counts, max_cursor, letters
     "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state; schema
-    "failed"    error, code, retryable, after; position, counts
+    "failed"    error, code, fault, retryable, after; position, counts
     "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
 
     `position` is always one that the sink has committed. `counts` are totals of this attempt.
@@ -337,6 +339,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stream_plans: tuple[StreamPlan, ...] = ()
     published: bool = False
     result: Any = None
+    fault: Fault | None = None
 
 
 class BundleReport(msgspec.Struct, frozen=True):

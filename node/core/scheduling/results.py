@@ -7,6 +7,7 @@ from collections import Counter
 import msgspec
 
 from collect_node.plugin.ordering import advance_cursor, merge_reported
+from collect_node.plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from gossip.identity import NodeId
 from node.core.forecast import streams
@@ -348,6 +349,7 @@ class ResultRecorder:
         shard.state = "succeeded"
         shard.error = ""
         shard.code = ""
+        shard.fault = None
         if run.loaded is not None:
             self.finish_run(task, run, run.loaded.state)
             return
@@ -370,7 +372,7 @@ class ResultRecorder:
 
     def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.repeats >= MAX_REPEATS:
-            remedy = "repair it, then use `collect task retry`"
+            remedy = f"repair it, then use {Phrase('retry')}"
             error = f"a sink keeps losing the records of this run ({report.error}); {remedy}"
             self.finish_run(task, run, "failed", error=error)
             return
@@ -381,6 +383,7 @@ class ResultRecorder:
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         shard.error = report.error
         shard.code = report.code
+        shard.fault = report.fault
         failure = FailedAttempt(self.scheduler, task, shard, report)
         failure.count()
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)

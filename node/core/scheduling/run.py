@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node.plugin import Since
+from collect_node.plugin.faults import Fault
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, JobReport, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet
@@ -314,4 +315,10 @@ class LiveRun:
             error_code=error and next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), ""),
             fingerprint=self.fingerprint,
             spec=self.effective.raw if self.effective.revision and state == "running" else b"",
+            fault=self._find_fault() if error else None,
         )
+
+    def _find_fault(self) -> Fault | None:
+        plans = self.stream_runs.plans.values() if self.stream_runs else ()
+        faults = [job.fault for job in (self.step, *self.list_failed_shards())] + [plan.fault for plan in plans]
+        return next(filter(None, faults), None)

@@ -126,6 +126,7 @@ def _plan_replay(
             current[name],
             status="",
             error="",
+            fault=None,
             since=None,
             source_state={},
             after=[*names & current.keys() & {*current[name].after}],

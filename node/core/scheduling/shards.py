@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.plugin.faults import Fault
 from gossip.identity import NodeId
 from sharding.ownership import Token
 from state import facts as model
@@ -53,6 +54,7 @@ class LiveShard:
     totals: Totals = _ZERO_TOTALS
     error: str = ""
     code: str = ""
+    fault: Fault | None = None
     max_cursor: Any = None
     retry_at: float = 0.0
     retry_ms: int = 0
@@ -79,13 +81,13 @@ class LiveShard:
     def to_progress(self, token: Token) -> ShardProgress:
         return ShardProgress(
             token, self.state, self.node or "", self.attempt, self.position, self.totals, self.error, self.code,
-            self.at_ms, self.retry_ms, self.max_cursor, self.spent,
+            self.at_ms, self.retry_ms, self.max_cursor, self.spent, self.fault,
         )  # fmt: skip
 
     def to_ended_shard(self, token: Token, at_ms: int) -> EndedShard:
         return EndedShard(
             self.key, token, self.state, self.position, self.totals, self.node or "", self.attempt, self.error,
-            self.code, self.max_cursor, at_ms, self.spent,
+            self.code, self.max_cursor, at_ms, self.spent, self.fault,
         )  # fmt: skip
 
     def count_failure(self, now: float, *, throttled: bool) -> None:
@@ -130,6 +132,7 @@ class LiveShard:
         self.base = self.totals = _trim_to_committed_totals(progress.totals)
         self.error = progress.error
         self.code = progress.code
+        self.fault = progress.fault
         self.max_cursor = progress.max_cursor
         self.at_ms = progress.at_ms
 
@@ -140,6 +143,7 @@ class LiveShard:
         self.base = self.totals = ended.totals
         self.error = ended.error
         self.code = ended.code
+        self.fault = ended.fault
         self.max_cursor = ended.max_cursor
         self.node = NodeId(ended.node) if ended.node else None
         self.at_ms = ended.at_ms

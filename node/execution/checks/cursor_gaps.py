@@ -11,6 +11,7 @@ import re
 import textwrap
 from collections.abc import Sequence
 
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
 from node.execution.checks.rewinds import format_gap
 from node.execution.host.facts import JobFacts
@@ -43,11 +44,11 @@ def warn_of_added_columns(plugins: JobPlugins) -> None:
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
     if facts.job.cursor is not None:
         problem = "all parents share one cursor, so the older records of a new parent are left out"
-        _warn_of_gap(facts, notices, f"{problem}; to copy them, run `{_format_reload_command(facts)}`")
+        _warn_of_gap(facts, notices, problem, f"; to copy them, {_suggest_reload(facts)}")
 
 
-def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str) -> None:
-    if warning := format_gap(facts, gap):
+def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str, remedy: str = "") -> None:
+    if warning := format_gap(facts, gap, remedy):
         notices.warn(warning)
 
 
@@ -57,7 +58,7 @@ def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str
     place = f" of {plugins.facts.stream_name}" if plugins.facts.stream_name else ""
     listed = textwrap.shorten(", ".join(sorted({*names})), MAX_NAMES_LENGTH, placeholder=" ...")
     problem = f"new columns{place} are NULL in the earlier rows: {listed}"
-    return [f"{problem}; to fill them, run `{_format_reload_command(plugins.facts)}`"]
+    return [f"{problem}; to fill them, {_suggest_reload(plugins.facts)}"]
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
@@ -66,8 +67,8 @@ def _copies_new_columns(plugins: JobPlugins) -> bool:
     return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
 
 
-def _format_reload_command(facts: JobFacts) -> str:
+def _suggest_reload(facts: JobFacts) -> Rerun:
     """A sink that appends would get each row twice from --reload."""
     if all(sink.get("mode") == "upsert" for sink in facts.spec.sink):
-        return facts.format_run_command("--reload")
-    return facts.format_run_command("--full-refresh", facts.stream_name)
+        return facts.suggest_rerun("reload")
+    return facts.suggest_rerun(stream=facts.stream_name)

@@ -8,6 +8,7 @@ whether there are rows to lose, so it also holds for a task without a history, s
 """
 
 from collect_node.plugin import Permanent, Verifiable
+from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
@@ -39,7 +40,7 @@ def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCo
         return ""
     return (
         "the input is empty, so the earlier result stays. Correct the input and run it again, or "
-        "set expect.records = 0 if it may be empty"
+        f"{SetOption('expect.records', 0)} if it may be empty"
     )
 
 

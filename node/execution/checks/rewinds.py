@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
+from collect_node.plugin.remedies import SetOption
 from node.execution.host.facts import JobFacts
 
 STATE_KEY = "\nrewind"
@@ -69,10 +70,14 @@ def check_gaps(facts: JobFacts, new_gaps: Sequence[str], warn: Callable[[str], N
     return {} if gaps == last else {GAPS_KEY: gaps}
 
 
-def format_gap(facts: JobFacts, gap: str) -> str:
-    """Return the warning about a gap, with its id; "" if the user has dismissed that id."""
+def format_gap(facts: JobFacts, gap: str, remedy: str = "") -> str:
+    """Return the warning about a gap, with its id; "" if the user has dismissed that id.
+
+    The id does not depend on the `remedy`, so it stays when a copy becomes a task.
+    """
     name = _name_identity(gap)
-    return "" if name in _list_dismissed(facts) else f'{gap}; to dismiss this, set expect.dismiss = "{name}"'
+    warning = f"{gap}{remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
+    return "" if name in _list_dismissed(facts) else warning
 
 
 def _list_dismissed(facts: JobFacts) -> list[str]:
@@ -108,8 +113,7 @@ def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:
     finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
     if rewind.has_missed:
         finding = "it has got new rows below the cursor, which the copy may lack"
-    command = facts.format_run_command("--full-refresh", facts.stream_name)
     return (
-        f'the source went back{place}: {finding}; to dismiss this, set expect.dismiss = "{name}"; '
-        f"to copy all rows again, run `{command}`"
+        f"the source went back{place}: {finding}; to dismiss this, {SetOption('expect.dismiss', name)}; "
+        f"to copy all rows again, {facts.suggest_rerun(stream=facts.stream_name)}"
     )

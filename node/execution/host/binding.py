@@ -33,6 +33,8 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.remedies import Rerun
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
@@ -166,32 +168,33 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
     else:
         message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
     if use.step != SINK and use.name in _MARKERS:
-        return Permanent(f"{message} The fields of a change are added after the transforms", code="field")
+        message += " The fields of a change are added after the transforms"
+        return Permanent(message, code="field", fault=Fault(column=use.name))
     if use.option in _EXPRESSION_OPTIONS:
         message += f" If you mean a text, put it in single quotes: '{use.name}'."
     if use.option in _EXPRESSION_OPTIONS and stream:  # `optional` would let a filter drop all rows of the table
         message += " If it is meant for other tables, choose them with --table, or put it under their [streams.NAME]"
     elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
-    return Permanent(message, code="field")
+    return Permanent(message, code="field", fault=Fault(column=use.name))
 
 
 class NameBinder:
     """The names of one job. `spec`: that of the whole task. `found`: what this job adds to `Job.names`.
 
     `hides`: a transform masks or drops a field. `needs_sample`: it does that, or names a field of the source.
-    `warn` adds a warning to the run, and `accept_command` is the command that accepts what is held back.
+    `warn` adds a warning to the run, and `accept` is the remedy that accepts what is held back.
     """
 
     def __init__(
-        self, job: Job, spec: TaskSpec, registry: PluginRegistry, warn: Callable[[str], None], accept_command: str
+        self, job: Job, spec: TaskSpec, registry: PluginRegistry, warn: Callable[[str], None], accept: Rerun
     ) -> None:
         self.spec = spec
         self.found = BoundNames()
         self._job = job
         self._registry = registry
         self._warn = warn
-        self._accept_command = accept_command
+        self._accept = accept
         self._source = registry.get_source(spec.source["plugin"])
         self._earlier = job.names or BoundNames()
         self._streams: dict[str, StreamNames] = {}
@@ -298,7 +301,7 @@ class NameBinder:
             for field in list_batch_fields(batch):
                 if field not in hidden and (use := uses.get(field.casefold())):
                     message = f"{use.option} names {use.name!r}, but the field is spelt {field!r}; name both spellings"
-                    raise Permanent(message, code="field")
+                    raise Permanent(message, code="field", fault=Fault(column=use.name))
 
     def bind_field(self, stream: str, use: FieldUse, fields: Collection[str]) -> None:
         """Record that a name is among these fields, or raise Permanent if the stream needs it."""
@@ -418,7 +421,7 @@ class NameBinder:
             table = f"the table {stream!r}" if stream else "the table"
             text = f"{table} now has {_format_names(moved)}, so a hidden and a copied column may have swapped names"
             self._report_held({stream: moved[:MAX_NEW_FIELDS]}, text, "check the source")
-            raise Permanent(f"{text}; mask the right one, and run `{self._accept_command}`", code="schema")
+            raise Permanent(text, code="schema", remedy=("mask the right one, and ", self._accept))
         for first, second in itertools.pairwise(columns):
             is_recorded = _name_order(first, second) in known or _name_order(second, first) in known
             if (first in hidden) != (second in hidden) and not is_recorded:
@@ -459,7 +462,8 @@ class NameBinder:
             reason = "they are part of the key" if self._source.replayable else "the source gives each record only once"
             raise Permanent(
                 f"the {subject} ({_format_names(new)}) may have hidden values, and cannot be left out, because "
-                f"{reason}; mask them, or run `{self._accept_command}` to copy them",
+                f"{reason}",
+                remedy=("mask them, or ", self._accept, " to copy them"),
                 code="schema",
             )
         batch = remove_fields(batch, new)
@@ -471,7 +475,7 @@ class NameBinder:
 
     def _report_held(self, held: Fields, text: str, alternative: str) -> None:
         self.found = self.found.add(BoundNames(held_back=held))
-        self._alerts.append(f"{text}; the task hides fields, so {alternative}, or run `{self._accept_command}`")
+        self._alerts.append(f"{text}; the task hides fields, so {alternative}, or {self._accept}")
         self._warn(self._alerts[-1])
 
     # ---- dead letters and records that were left out

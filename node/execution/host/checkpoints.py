@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, Permanent, Position, Retryable
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.runs import encode_position
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
 
     key: str = ""
     encrypts: bool = False
-    refresh_command: str = ""
+    refresh: Rerun = Rerun()
 
     def encrypt(self, position: Position) -> Position:
         if position is None or not self.encrypts:
@@ -55,8 +56,8 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         with contextlib.suppress(InvalidTag, TypeError, ValueError):
             return msgspec.json.decode(self._build_aead().decrypt(base64.b64decode(stored[_FIELD]), None))
         raise Permanent(
-            "its checkpoint is damaged, or was encrypted by another task with the same name; to collect everything "
-            f"again, run `{self.refresh_command}`",
+            "its checkpoint is damaged, or was encrypted by another task with the same name",
+            remedy=("to collect everything again, ", self.refresh),
             code="checkpoint",
         )
 

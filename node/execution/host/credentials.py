@@ -136,12 +136,12 @@ class JobCredentials:
         if connections.has_moved(dict(table), info) and self._facts.keeps_state:
             raise Permanent(
                 f"the connection {info.name!r} now leads to {info.url}, but the task has its position from "
-                f"{table['connection_url'].partition('#')[0]}; change the connection back, or run "
-                f"`{self._facts.format_run_command('--full-refresh')}` to collect everything again",
+                f"{table['connection_url'].partition('#')[0]}",
+                remedy=("change the connection back, or ", self._facts.suggest_rerun(), " to collect everything again"),
                 code="connection",
             )
         if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
-            remedy = f"start a new run with `{self._facts.format_run_command('').strip()}`"
+            remedy = f"start a new run with `{self._facts.suggest_rerun('run').command}`"
             raise Permanent(f"the connection {info.name!r} was changed during this run; {remedy}", code="connection")
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)

@@ -1,12 +1,13 @@
 """What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
-import shlex
 from collections.abc import Sequence
 
 import msgspec
 
 from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits
 from collect_node.plugin.context import SITE
+from collect_node.plugin.faults import FULL_REFRESH
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job
@@ -15,6 +16,7 @@ from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.spec.effective import deletes_rows
 from node.spec.masks import hides_values
 from node.spec.streams import has_placeholder, list_all_transforms, merge_stream_rules, narrow_spec, trace_cursor_field
+from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import PluginRegistry
 from plugins.site_buffer import BUFFER_SINK
 from state.facts import split_shard_key
@@ -53,7 +55,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
         return CheckpointCipher(
             key=key,
             encrypts=self.needs_encryption,
-            refresh_command=self.format_run_command("--full-refresh", self.stream_name),
+            refresh=self.suggest_rerun(stream=self.stream_name),
         )
 
     @property
@@ -113,12 +115,12 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
         quotas = (policy.storage, policy.bytes_per_day)
         return min((quota for quota in quotas if quota is not None), default=None)
 
-    def format_run_command(self, option: str, stream: str = "") -> str:
-        """Return the command that runs the task with an option, for error messages."""
+    def suggest_rerun(self, action: str = FULL_REFRESH, stream: str = "") -> Rerun:
+        """Return the remedy of running the task again. The task of a site is run from the main mesh."""
         spec = self.spec
-        tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant != "default" else ""
-        only = f" --stream {shlex.quote(stream)}" if stream else ""
-        return f"collect run {spec.name or self.job.key.task}{tenant} {option}{only}"
+        tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
+        at_site = spec.tenant == UPSTREAM and action != "accept-new"
+        return Rerun(action, f"{spec.name or self.job.key.task}{tenant}", (stream,) if stream else (), at_site)
 
     def get_sink_traits(self, index: int) -> SinkTraits:
         return self.registry.get_sink_traits(self.spec.sink[index])

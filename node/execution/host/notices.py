@@ -5,6 +5,7 @@ from typing import Any
 
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -75,19 +76,26 @@ class JobNotices:
         return notices
 
     async def raise_alert(
-        self, text: str, *, critical: bool = False, recurring: bool = False, resolved: bool = False
+        self,
+        text: str,
+        *,
+        critical: bool = False,
+        recurring: bool = False,
+        resolved: bool = False,
+        fault: Fault = NO_FAULT,
     ) -> None:
         """See `PluginContext.alert`."""
         end: AlertEnd = "next-run" if recurring else "timeout"
-        await self.send_alert(text, "now" if resolved else end, critical=critical)
+        await self.send_alert(text, "now" if resolved else end, critical=critical, fault=fault)
 
-    async def send_alert(self, text: str, end: AlertEnd, *, critical: bool = False) -> None:
+    async def send_alert(self, text: str, end: AlertEnd, *, critical: bool = False, fault: Fault = NO_FAULT) -> None:
         if self._host.ask is not None:
-            masked = replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))
+            masked = self.mask_text(text)
+            fault = fault.mask(self.mask_text)
             if end != "now":
                 self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
             await self._host.ask(
-                RaiseAlert(self._facts.job.tenant, self.key.task, self._facts.spec.name, masked, critical, end)
+                RaiseAlert(self._facts.job.tenant, self.key.task, self._facts.spec.name, masked, critical, end, fault)
             )
 
     def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
@@ -108,5 +116,9 @@ class JobNotices:
             return text
         return mask_message(text, frozenset(self.hidden_cursors), str(self._facts.spec.source))
 
+    def mask_text(self, text: str) -> str:
+        """Remove the secrets and the hidden values from a text."""
+        return replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))
+
     def _mask_notice(self, text: str) -> str:
-        return replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))[:MAX_NOTICE_LENGTH]
+        return self.mask_text(text)[:MAX_NOTICE_LENGTH]

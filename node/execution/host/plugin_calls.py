@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import Retryable
 from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
@@ -138,6 +139,7 @@ class RaiseAlert(Call[None], name="alert-raise"):
     text: str
     critical: bool
     end: AlertEnd = "timeout"
+    fault: Fault = NO_FAULT
 
 
 class ReplaceSecret(Call[None], name="secret-replace"):

@@ -122,9 +122,9 @@ class JobPlugins:
     def binder(self) -> NameBinder:
         """Binds the names of the task. A job shares it with the plugins that are derived from it."""
         if self._binder is None:
-            command = self.facts.format_run_command("--accept-new")
+            accept = self.facts.suggest_rerun("accept-new")
             self._binder = NameBinder(
-                self.facts.job, self.facts.task_spec, self.facts.registry, self.notices.warn, command
+                self.facts.job, self.facts.task_spec, self.facts.registry, self.notices.warn, accept
             )
         return self._binder
 
@@ -440,7 +440,7 @@ class JobPlugins:
             site=self.facts.job.site,
             count_changed_values=self.notices.count_changed_values,
             report_schema_change=self.notices.report_schema_change,
-            refresh_command=self.facts.format_run_command("--full-refresh", self.facts.stream_name),
+            refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
             warn=self.notices.warn,
             report_writes=self.notices.report_writes,
             replace_secret=lambda path, value: self.credentials.replace_secret(

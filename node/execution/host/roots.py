@@ -19,6 +19,7 @@ from collect_node.platform.files import NO_FOLLOW, lock_file, open_descriptor, s
 from collect_node.platform.machine import read_machine_id
 from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from node.logs import get_logger
 from node.spec.model import DEFAULT_ROOT
@@ -201,13 +202,14 @@ def _read_machine_id() -> str:
 def _resolve_inside_root(folder: Path, relative: str, root: str) -> Path:
     if (real := resolve_below(folder, relative)) is None:
         raise _build_path_error(
-            f"path {relative!r}: lies outside of root {root!r}; use a path inside it, "
-            f"or declare the other folder as a root in node.toml"
+            f"path {relative!r}: lies outside of root {root!r}; use a path inside it"
+            f"{Phrase('node-only', ', or declare the other folder as a root in node.toml')}"
         )
     with contextlib.suppress(OSError):  # it need not exist yet
         if stat.S_IFMT(real.stat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
             raise _build_path_error(
-                f"path {relative!r} in root {root!r}: neither a file nor a folder; use one of these"
+                f"path {relative!r}{Phrase('node-only', f' in root {root!r}')}: neither a file nor a folder; "
+                "use one of these"
             )
     return real
 

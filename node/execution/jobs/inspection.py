@@ -230,7 +230,7 @@ class TaskInspector:
         plugins = self._plugins
         if not collects_several_streams(plugins.facts, source):
             return [await narrow_to_only_stream(plugins, source)]
-        planner = RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False))
+        planner = RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)})
         chosen = await planner.choose_streams(source)
         failed = next((stream for stream in chosen if stream.status == "failed"), None)
         if failed and all(stream.status for stream in chosen):

@@ -13,6 +13,7 @@ no run; see `job_calls`.
 import asyncio
 import contextlib
 import errno
+import functools
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -32,6 +33,8 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import SlotSize
 from collect_node.plugin.errors import LogAhead
+from collect_node.plugin.faults import NO_FAULT
+from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     FixedPlan,
     Job,
@@ -79,7 +82,7 @@ WARMUP_TIMEOUT = 60.0
 """Seconds."""
 _LOGIN_CODES = ("credentials", "access", "http-401")
 """The errors with which a database, a store or an API refuses a password."""
-_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again; to avoid that, remove temporary_slot"
+_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again"
 _ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 
 
@@ -303,10 +306,7 @@ class JobRun:
             await sink.shutdown()
 
     async def _plan_shards(self) -> dict[str, Any]:
-        def describe_error(error: BaseException, step: str) -> tuple[str, bool]:
-            fields = build_failure_fields(error, step, self.plugins, self._host)
-            return fields["error"], fields["retryable"]
-
+        describe_error = functools.partial(build_failure_fields, plugins=self.plugins, host=self._host)
         planner = RunPlanner(self.plugins, self.control, describe_error)
         try:
             plan = await planner.plan_run()
@@ -451,7 +451,7 @@ class JobRun:
             fields["retryable"] |= self._pipeline.progress.has_read_records or self.job.attempt > 1
         has_position = self._pipeline is not None and self._pipeline.progress.position is not None
         if has_position and fields["retryable"] and self.plugins.facts.spec.source.get("temporary_slot"):
-            fields["error"] += f"; {_SLOT_LOST}"
+            fields["error"] += f"; {_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
         return fields
 
     async def _close_plugins(self) -> None:
@@ -489,22 +489,29 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
     if isinstance(error, EndpointUnavailable):
         endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
         step = f"{error.role} {endpoint['plugin']}"
-    fault = classify_error(error, step, plugins.credentials.secret_values)
-    message = plugins.notices.hide_values(fault.message)
+    failure = classify_error(error, step, plugins.credentials.secret_values)
+    message = plugins.notices.hide_values(failure.message)
     key = plugins.notices.key
-    if not fault.expected:
+    if not failure.expected:
         where = locate_error(error)
         host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where)
-    is_renewed = fault.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
+    is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
-    is_outdated = fault.code == "credentials" and plugins.credentials.has_outdated_credentials()
+    is_outdated = failure.code == "credentials" and plugins.credentials.has_outdated_credentials()
+    code = "secret-command" if is_renewed else failure.code
+    fault = error.to_fault() if isinstance(error, CollectError) else NO_FAULT
+    side, plugin = _split_step(step)
+    fault = msgspec.structs.replace(
+        fault, code=code, side=side, plugin=plugin, table=fault.table or plugins.facts.stream_name
+    )
     return {
         "state": "failed",
-        "code": "secret-command" if is_renewed else fault.code,
+        "code": code,
         "error": message,
-        "retryable": fault.retryable or is_renewed or is_outdated,
-        "after": fault.after,
-        "give_up_after": fault.give_up_after,
+        "fault": fault.mask(plugins.notices.mask_text),
+        "retryable": failure.retryable or is_renewed or is_outdated,
+        "after": failure.after,
+        "give_up_after": failure.give_up_after,
         "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
         "sink_generation": error.generation if isinstance(error, SinkConflict) else None,
     }
@@ -535,6 +542,12 @@ class JobFailure(msgspec.Struct, frozen=True):
     expected: bool = True
 
 
+def _split_step(step: str) -> tuple[str, str]:
+    """Return the side and the plugin of a step such as "source http". Both are "" unless it is a source or a sink."""
+    side, _, plugin = step.partition(" ")
+    return (side, plugin) if side in ("source", "sink") and plugin != BUFFER_SINK else ("", "")
+
+
 def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> JobFailure:
     """Describe `error`. `step`: what the job was doing, such as "source http".
 
@@ -542,6 +555,8 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     """
     reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
     step = "buffer" if step.startswith(f"sink {BUFFER_SINK}") else step
+    if side := _split_step(step)[0]:
+        step = str(Phrase("step", step, {"side": side}))
     text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
     match error:

@@ -31,6 +31,7 @@ from collect_node.plugin import (
     Source,
     Verifiable,
 )
+from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.cursor_gaps import compare_columns
@@ -66,7 +67,8 @@ MIXED_FOLDER_WARNING = (
 GONE_REMEDY = "If it is gone for good, set skip = true for it"
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
-DescribeError = Callable[[BaseException, str], tuple[str, bool]]
+DescribeError = Callable[[BaseException, str], dict[str, Any]]
+"""Returns the fields of the report on an error in a step."""
 """Takes an error and the step that raised it. Returns its message without secrets, and whether it is temporary."""
 
 
@@ -239,13 +241,15 @@ class RunPlanner:
 
     def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
         """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""
-        message, temporary = self._describe_error(error, self.step)
-        if temporary:
+        failure = self._describe_error(error, self.step)
+        if failure.get("retryable"):
             self._temporary.append(error)
             if self._facts.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
                 raise error
         generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
-        return replace(stream, status="failed", error=message, sink_generation=generation)
+        return replace(
+            stream, status="failed", error=failure["error"], fault=failure.get("fault"), sink_generation=generation
+        )
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""
@@ -427,7 +431,11 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
         if narrowed.facts.spec.incremental.lag and not (
             source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.facts.spec)
         ):
-            raise Permanent(f"lag needs a key, and {stream.warnings[0]}; set key in [sink], or remove lag", code="key")
+            raise Permanent(
+                f"lag needs a key, and {stream.warnings[0]}",
+                code="key",
+                remedy=(Phrase("set-key", "set key in [sink]"), ", or remove lag"),
+            )
         if not since.inclusive:  # the steward does not know the key
             since = Since(since.field, *compute_lower_bound(narrowed.facts.spec, since.value))
     return plugins.derive_plugins(replace(narrowed.facts.job, since=since))
@@ -494,8 +502,8 @@ def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: Stream
         return replace(
             stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings
         )
-    command = facts.format_run_command("--full-refresh", stream.name)
-    raise Permanent(f"{change}; undo that in the source, or run `{command}` to collect it again", code="schema")
+    remedy = ("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again")
+    raise Permanent(change, code="schema", remedy=remedy)
 
 
 def _is_required_stream(facts: JobFacts, name: str) -> bool:
@@ -507,7 +515,7 @@ def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
     """Return the last plan of a stream, for a run that does not collect it."""
     if state is None:
         return StreamPlan(name, generation=-1, task_generation=-1)
-    return replace(state.plan, cursor=state.cursor, error="", warnings=[], source_state={}, schema="")
+    return replace(state.plan, cursor=state.cursor, error="", fault=None, warnings=[], source_state={}, schema="")
 
 
 def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str, str]:
@@ -540,7 +548,8 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
         if is_needed and not any(streams.matches_stream(pattern, name) for name in known):
             near = find_nearest_name(pattern, names)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(names[:50])}"
-            raise Permanent(f"has no stream {pattern!r}, which [streams] names; {hint}", code="options")
+            problem = Phrase("no-stream", f"has no stream {pattern!r}, which [streams] names", {"name": pattern})
+            raise Permanent(f"{problem}; {hint}", code="options")
     return unmatched
 
 
@@ -556,7 +565,8 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
         described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
         fields = {field.name for stream in described for field in stream.schema.fields}
         hint = f"; {suggest_name(section.field, fields)}" if fields else ""
-        raise Permanent(f"no stream has the field {section.field!r}; correct it in [incremental]{hint}", code="field")
+        problem = f"no stream has the field {section.field!r}; correct it in [incremental]"
+        raise Permanent(f"{Phrase('no-cursor', problem, {'name': section.field})}{hint}", code="field")
 
 
 def check_plan_size(plans: Sequence[ShardPlan]) -> None:

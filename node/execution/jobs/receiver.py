@@ -7,7 +7,6 @@ The receiver keeps no state. The identity in the sink names the site's newest ru
 import asyncio
 import contextlib
 import hashlib
-import shlex
 
 import msgspec
 from msgspec.structs import replace
@@ -258,9 +257,7 @@ class _ReceivedRun:
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published records are missing: {missing}", code="sink-behind")
-                self._plugins.notices.warn(
-                    describe_missing_rows(self._plugins.facts, missing, "--full-refresh --site SITE")
-                )
+                self._plugins.notices.warn(describe_missing_rows(self._plugins.facts, missing))
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
@@ -307,15 +304,14 @@ class _ReceivedRun:
         """Tell the site if it can continue without a table. Returns the error that ends the session."""
         if not (self._run.changes and error.table):
             return error
-        text = str(error).removeprefix(f"table {error.table}: ")
         if not (self._may_stop_tables and self._rules.accepts_table(error.table)):
-            return Permanent(f"table {error.table}: {text}", code=error.code)
+            return Permanent(
+                f"table {error.table}: {error.narrow().message}", code=error.code, remedy=error.remedy_parts
+            )
         on_delete = choose_on_delete(self._plugins.facts.spec.sink[0].get("on_delete"), changes=True)
         is_exact = self._is_mirror and on_delete == "delete"
         self._session.send(wire.TableRefused(error.table, not (is_exact or self._gate.was_stopped(error.table))))
-        command = self._plugins.facts.format_run_command("--full-refresh")
-        text = text.replace(f"`{command}`", f"`{command} --site SITE --stream {shlex.quote(error.table)}`")
-        return Permanent(text, code=error.code)
+        return Permanent(str(error.narrow(at_site=True)), code=error.code, fault=error.to_fault())
 
     # ---- records
 

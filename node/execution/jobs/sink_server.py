@@ -24,6 +24,7 @@ from collect_node.plugin import (
     SinkTraits,
     TableError,
 )
+from collect_node.plugin.faults import FULL_REFRESH
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
@@ -88,7 +89,11 @@ class SinkServer:
             reply = SinkReply(refused=self._locate_records(errors, request.number, batch.records if batch else ()))
         except Exception as error:  # noqa: BLE001 -- the caller reports it
             table = error.table if isinstance(error, TableError) else ""
-            reply = SinkReply(failure=msgspec.convert({**self._describe_error(error), "table": table}, SinkFailure))
+            reply = SinkReply(
+                failure=msgspec.convert(
+                    {**self._describe_error(self._narrow_remedy(error)), "table": table}, SinkFailure
+                )
+            )
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.notices.take_notices()
         if writes := self._plugins.notices.sum_writes():
@@ -136,6 +141,12 @@ class SinkServer:
         elif method in ("commit", "flush"):
             self._received = {}
         return result
+
+    def _narrow_remedy(self, error: Exception) -> Exception:
+        """The caller will stop the table of this error, but gets its remedy only in words."""
+        if not (isinstance(error, TableError) and FULL_REFRESH in error.to_fault().remedies):
+            return error
+        return error.narrow() if self._plugins.facts.follows_log and self._plugins.binder.has_several_streams else error
 
     def _locate_records(
         self, errors: Sequence[RecordError], number: int, current: Sequence[Record]

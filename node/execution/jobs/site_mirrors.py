@@ -42,11 +42,11 @@ class SiteMirrors:
         for name in await self.counts.find_emptied_copies(head.mirrors, followed):
             if self.counts.deletes_rows:
                 with blame_table(name):
-                    raise build_lost_rows_error(name, self._plugins.facts.format_run_command("--full-refresh"))
+                    raise build_lost_rows_error(name, self._plugins.facts.suggest_rerun())
             head.mirrors[name].min_rows = 0
             stream = name if self._plugins.binder.has_several_streams else ""
-            command = self._plugins.facts.format_run_command("--full-refresh --site SITE", stream)
-            self._plugins.notices.warn(str(build_lost_rows_error(name, command)))
+            refresh = self._plugins.facts.suggest_rerun().narrow(stream, at_site=True)
+            self._plugins.notices.warn(str(build_lost_rows_error(name, refresh)))
 
     async def record_batch(self, head: Head, batch: Batch) -> None:
         """Note a batch before it is written, and warn if it deletes rows that somebody else has added."""

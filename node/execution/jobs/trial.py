@@ -185,7 +185,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
         result.streams = [describe_stream_plan(narrowed.facts.job.stream)] if narrowed.facts.job.stream else []
         return [narrowed]
     chosen = await RunPlanner(
-        plugins, JobControl(), lambda error, _: (mask_secrets(str(error), plugins.credentials.secret_values), False)
+        plugins, JobControl(), lambda error, _: {"error": mask_secrets(str(error), plugins.credentials.secret_values)}
     ).choose_streams(source)
     result.streams = [*map(describe_stream_plan, chosen)]
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]

@@ -36,6 +36,7 @@ from collect_node.plugin.changes import (
     ChangeStep,
 )
 from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.remedies import SET_KEY
 from collect_node.plugin.types import NULL
 from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters
@@ -209,7 +210,7 @@ class TableTransforms(TracedTransforms):
         table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
         if (self._mirrors or self._publishes) and self._source_key and not key:
-            remedy = "set key to the fields that identify a row after the transforms"
+            remedy = f"{SET_KEY} to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
         return tuple(
@@ -367,7 +368,7 @@ class TableTransforms(TracedTransforms):
         if self._needs_key and self._key:
             raise Permanent(
                 f"table {rows.stream}: the transforms make several rows with the same {', '.join(self._key)}, of which "
-                "only one would stay; set key to the fields that identify a row after the transforms",
+                f"only one would stay; {SET_KEY} to the fields that identify a row after the transforms",
                 code="key",
             )
         if self._source_key and rows.change and rows.change.old_rows_remedy:
@@ -390,7 +391,7 @@ class TableTransforms(TracedTransforms):
         if len(collect_identities(results, self._key)) < len(results):
             self._task.notices.warn(
                 f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of them, "
-                "and loses it when any of them is deleted; set key to the fields that identify a row"
+                f"and loses it when any of them is deleted; {SET_KEY} to the fields that identify a row"
             )
 
     def _explain_unknown_keys(self, rows: Batch, problem: str = "") -> Permanent:
@@ -400,8 +401,11 @@ class TableTransforms(TracedTransforms):
         problem = problem or f"{key} cannot be found"
         return Permanent(
             f"table {rows.stream}: the log has only the {', '.join(self._source_key)} of a changed or deleted row, and "
-            f"{problem} from that. Keep the primary key as the key; or {remedy}, and then run "
-            f"`{self._task.facts.format_run_command('--full-refresh', rows.stream if several else '')}`",
+            f"{problem} from that.",
+            remedy=(
+                f"Keep the primary key as the key; or {remedy}, and then ",
+                self._task.facts.suggest_rerun(stream=rows.stream if several else ""),
+            ),
             code="key",
         )
 

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
+from collect_node.plugin.faults import FULL_REFRESH
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.remote.buffer_calls import UsedKey
@@ -81,7 +82,7 @@ def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
             if not _list_known(plugins, facts.stream_name, secret):
                 plugins.notices.warn(
                     f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
-                    f"unknown; if it has changed since, run `{facts.format_run_command('--full-refresh')}`"
+                    f"unknown; if it has changed since, {facts.suggest_rerun()}"
                 )
     bind_table_keys(plugins)
 
@@ -276,14 +277,12 @@ def _record_binding(plugins: JobPlugins, table: str, binding: KeyBinding) -> Non
 
 
 def _explain_changed_key(plugins: JobPlugins, table: str, secret: str) -> Permanent:
-    command = plugins.facts.format_run_command("").rstrip()
-    if _keeps_rows(plugins.facts):
-        command = plugins.facts.format_run_command(
-            "--full-refresh", table if plugins.binder.has_several_streams else ""
-        )
+    rerun = plugins.facts.suggest_rerun(FULL_REFRESH if _keeps_rows(plugins.facts) else "run")
+    rerun = rerun.narrow(table if plugins.binder.has_several_streams else "")
     return Permanent(
         f"the mask_key {secret} has changed since the earlier rows were masked, so equal values would get "
-        f"different hashes; restore its earlier value, or run `{command}` to hash all rows again",
+        "different hashes",
+        remedy=("restore its earlier value, or ", rerun, " to hash all rows again"),
         code=MASK_KEY_CODE,
     )
 

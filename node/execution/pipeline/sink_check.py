@@ -24,6 +24,7 @@ import msgspec
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
@@ -102,13 +103,14 @@ class ConflictReason(msgspec.Struct, frozen=True):
     code: str
     reason: str
     acceptance: str = ""
+    cause: str = ""
 
 
 class SinkConflict(Permanent):
     """The sink and the mesh disagree. `generation`: the newest in the sink, which a full refresh must exceed."""
 
-    def __init__(self, message: str, *, code: str, generation: int) -> None:
-        super().__init__(message, code=code)
+    def __init__(self, message: str, *, code: str, generation: int, fault: Fault = NO_FAULT) -> None:
+        super().__init__(message, code=code, fault=fault)
         self.generation = generation
 
 
@@ -141,16 +143,6 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     return None if past.accept_sink and conflict.acceptance else conflict
 
 
-def reports_other_writer(error: str) -> bool:
-    """Check whether the error of a run or a stream says that the sink has records which this task does not know."""
-    return _OTHER_TASK in error or _LATER_VERSION in error
-
-
-def is_replaced_on_accept(error: str) -> bool:
-    """Check whether the error of a run or a stream offers --accept-sink at the price of the sink's records."""
-    return _TAKE_OVER in error or _DELETE_OLDER in error
-
-
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
     history = sink.history
     identity = sink.identity
@@ -166,10 +158,10 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
             "or one that was deleted. If that task is still in use, choose another destination"
         )
         acceptance = "keep its records and add all rows of the source to them, which doubles rows that have no key"
-        return ConflictReason("sink-foreign", reason, "" if superseded else acceptance)
+        return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
-        return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}")
+        return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}", cause=OTHER_WRITER)
     if job.mode == "full":
         return None
     if unknown and not sink.deduplicates:
@@ -330,17 +322,17 @@ async def _find_missing_records(
             raise
         return ""
     if missing:
-        text = describe_missing_rows(facts, missing, "--full-refresh")
+        text = describe_missing_rows(facts, missing)
         notices.warn(text)
         if facts.job.key.kind != "publish":
             await notices.raise_alert(text, critical=True)
     return ""
 
 
-def describe_missing_rows(facts: JobFacts, missing: str, options: str) -> str:
-    """Word the warning for a mirror of several tables. `options`: those of the command that loads a table again."""
-    command = facts.format_run_command(options, "TABLE")
-    return f"published records are missing: {missing}; unless the task loads it again by itself, run `{command}`"
+def describe_missing_rows(facts: JobFacts, missing: str) -> str:
+    """Word the warning for a mirror of several tables."""
+    refresh = facts.suggest_rerun().narrow("TABLE", at_site=bool(facts.job.site))
+    return f"published records are missing: {missing}; unless the task loads it again by itself, {refresh}"
 
 
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
@@ -499,14 +491,17 @@ def explain_lost_commits(facts: JobFacts) -> SinkConflict:
 def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = facts.spec
     sentences = [conflict.reason]
+    remedies = [FULL_REFRESH] * facts.replayable + ["accept-sink"] * bool(conflict.acceptance)
+    remedies += [REPLACE_SINK] * (conflict.acceptance in (_TAKE_OVER, _DELETE_OLDER))
     is_same_remedy = conflict.acceptance == _TAKE_OVER and facts.replayable and spec.mode == "full" and not spec.sites
     if facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its records and collect everything again"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the records of all other ranges"
-        sentences.append(f"To {refresh}, run `{facts.format_run_command('--full-refresh', facts.stream_name)}`")
+        sentences.append(f"To {refresh}, {facts.suggest_rerun(stream=facts.stream_name)}")
         if facts.job.past and facts.job.past.accept_sink and generation > facts.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
-    if conflict.acceptance and not is_same_remedy:
-        sentences.append(f"To {conflict.acceptance}, run `{facts.format_run_command('--accept-sink')}`")
-    return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)
+    if conflict.acceptance and not is_same_remedy and (accept := str(facts.suggest_rerun("accept-sink"))):
+        sentences.append(f"To {conflict.acceptance}, {accept}")
+    fault = Fault(cause=conflict.cause, remedies=tuple(remedies))
+    return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation, fault=fault)

@@ -11,7 +11,6 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.errors import SHARED_CODES
 from node.execution.checks.shared_names import bind_shared_names
-from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.stage import Stage
 from node.execution.stages.mirror_alterations import MirrorAlterations
 from node.execution.stages.mirror_counts import MirrorCounts
@@ -81,11 +80,10 @@ class TableStopsStage(Stage):
             return True
         if not stops.may_stop(error.table):
             return False
-        text = replace_surrogates(mask_secrets(str(error), self.plugins.credentials.secret_values))
-        stops.add_fault(TableError(error.table, text, code=error.code))
+        stops.add_fault(error, mask=self.plugins.notices.mask_text)
         return True
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
         """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
         retries = mirrors and not self.plugins.facts.spec.source.get("temporary_slot")
-        return TableStops(retries=retries, refresh_command=self.plugins.facts.format_run_command("--full-refresh"))
+        return TableStops(retries=retries)

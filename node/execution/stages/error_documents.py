@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Record, Rejected
+from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.facts import JobFacts
 from node.execution.host.records import list_first_records
@@ -59,7 +60,7 @@ def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> 
     if column is None and all(value is None for value in first.values()):  # such as `{}`
         return replace(batch, records=[])
     if column is None:
-        reason = "the input is an error message; if it is data, set expect.records = 1"
+        reason = f"the input is an error message; if it is data, {SetOption('expect.records', 1)}"
         return replace(batch, records=[], rejected=[*batch.rejected, Rejected(first, reason, "error-document")])
     reason = "the input is a web page or another document, not a table"
     records = _list_records(batch, len(batch.records))

@@ -219,8 +219,8 @@ class MirrorCounts:
         need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
         problem = (
             f"{need}, but that would delete the rows that somebody else has added to its copy, "
-            f"{stored - expected:,} in all; move them to another table, or give them up with "
-            f"`{self._facts.format_run_command('--full-refresh', stream)}`"
+            f"{stored - expected:,} in all; move them to another table, or "
+            f"{self._facts.suggest_rerun(stream=stream)} to give them up"
         )
         self._problems[table] = self._now(), problem
         return problem

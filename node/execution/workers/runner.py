@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from collect_node.plugin import Retryable
+from collect_node.plugin.remedies import wording
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.config.credentials import CredentialsConfig
@@ -144,6 +145,7 @@ class Runner:
             secrets=None if secrets.folder is None else str(secrets.folder),
             data_keys=secrets.cipher.keys,
             network=network.arguments,
+            wording=dict(wording),
             programs=programs,
             credentials=credentials or {},
             cadence=self._host.cadence,

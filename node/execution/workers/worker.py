@@ -20,6 +20,7 @@ import msgspec
 from collect_node.platform.loops import connect_socket, run_loop
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
 from collect_node.platform.sockets import inherit_socket
+from collect_node.plugin.remedies import TASK_WORDING, wording
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.environment import hide_credential_variables
 from node.execution.host.grants import Grants
@@ -98,6 +99,7 @@ class NodeConnection(asyncio.Protocol):
         os._exit(0)
 
     def _apply_setup(self, setup: WorkerSetup) -> None:
+        wording.maps = [setup.wording, TASK_WORDING]
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))

@@ -31,6 +31,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """Everything a worker needs to run plugins.
 
     `registry`: the "module:callable" that creates the plugin registry. `network`: the arguments of NetworkRules.
+    `wording`: that of the node's process; see `collect_node.plugin.remedies`.
     """
 
     registry: str
@@ -42,6 +43,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     data_keys: tuple[bytes, ...] = ()
     programs: ProgramRules = NO_PROGRAMS
     credentials: dict[str, CredentialsConfig] = {}
+    wording: dict[str, str] = {}
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):

@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from typing import NamedTuple
 
-from collect_node.plugin.changes import ChangePosition, parse_stop_alert
+from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.faults import TABLE_STOPPED
 from collect_node.schema.alerts import AlertExample
 from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime, read_wall_ms
@@ -58,7 +59,9 @@ class PluginAlerts:
             return
         if call.tenant == UPSTREAM and call.end != "now":
             await self._host.rpc.call_local(NoteAssignedAlert(call.task))
-        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical, call.end)
+        alert = KeepAlert(
+            call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical, call.end, call.fault
+        )
         steward = self._host.core.find_steward(task.slot) or self._host.core.me
         try:
             await self._host.rpc.call_node(steward, alert, timeout=1.0)
@@ -72,7 +75,7 @@ class PluginAlerts:
         cause = normalize_error(call.text)
         example = AlertExample(call.name or task, call.text, task)
         symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
-        table = parse_stop_alert(call.text)
+        table = call.fault.table if call.fault.cause == TABLE_STOPPED else None
         key = (task, cause if table is None else f"table {table}")  # the cause omits the digits in a name
         entries.pop(key, None)
         if call.end != "now":

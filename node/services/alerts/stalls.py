@@ -15,6 +15,7 @@ The times are kept in memory, so they start again when a task moves to another s
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from collect_node.plugin.faults import convert_old_error
 from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
@@ -88,8 +89,8 @@ class StallDetector:
             yield _build_blocked_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
         elif task.desired.paused:
             return
-        elif error := _find_outage(task):
-            cause = f"the {error.partition(':')[0]} is unavailable"
+        elif outage := _find_outage(task):
+            cause, error = outage
             example = AlertExample(name, error[:MAX_TEXT_LENGTH], str(task.id))
             yield Symptom(task.tenant, "stalled", cause, example, "critical")
         elif reason := self._explain_stall(task):
@@ -163,14 +164,14 @@ class StallDetector:
         return Symptom(tenant, "stalled", cause[:MAX_TEXT_LENGTH], example, tasks=tasks)
 
 
-def _find_outage(task: LiveTask) -> str | None:
-    """Return the error of a continuous task whose source or sink is unavailable. It begins with that plugin."""
+def _find_outage(task: LiveTask) -> tuple[str, str] | None:
+    """Return the cause and the error of a continuous task whose source or sink is unavailable."""
     if task.run is None or not task.effective.is_continuous:
         return None
     for shard in task.run.shards.list_begun_shards():
         is_retried = read_wall_ms() < shard.retry_ms + RECOVERY_SECONDS * 1000
-        if is_retried and is_outage(shard.code) and shard.error.startswith(("source ", "sink ")):
-            return shard.error
+        if is_retried and is_outage(shard.code) and (fault := shard.fault or convert_old_error(shard.error)).side:
+            return f"the {fault.side} {fault.plugin} is unavailable", shard.error
     return None
 
 

@@ -141,7 +141,8 @@ class SourceReadings:
                 await call(CloseSession(local))
         log.warning("the source cannot be read for a comparison", task=task.name, reason=output.error)
         is_plain = output.code == "not-comparable"
-        text = output.error if is_plain else redact_error(task, output.code, output.error, "see the log of its node")
+        place = "see the log of its node"
+        text = output.error if is_plain else redact_error(task, output.code, output.error, output.fault, place=place)
         return SourceReply(error=text, retryable=output.retryable)
 
     async def _pass_reply(self, main: _MainSession, local: str, request: bytes) -> SessionOutput:

@@ -2,16 +2,17 @@
 
 Errors often quote the value that caused them, and that value may be one that the task masks. So the text of an error
 leaves the site only if its code says that it is about the setup, such as a connection or a missing table. Of other
-errors, only fixed phrases and the names in the task itself are reported. Warnings of plugins are only counted.
+errors, only the `Fault` and fixed phrases of the database are reported. Warnings of plugins are only counted.
 """
 
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
 from collect_node.plugin import Source
+from collect_node.plugin.faults import CHANGES_LOST, FULL_REFRESH, Fault, convert_old_error
+from collect_node.plugin.remedies import Rerun
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
@@ -28,14 +29,10 @@ _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""
 _SCHEMA_CODES = frozenset({"column", "key", "schema", UNMASKED_CODE})
 """In the change stream of an SQL database, these errors have only the names of tables and columns."""
-_PHRASES = re.compile(
-    r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"
-    r"|changes may be lost|has no primary key|database is locked|file is not a database"
+_DATABASE_PHRASES = re.compile(
+    r"syntax error|error in your SQL syntax|not authorized|database is locked|file is not a database"
 )
-_MISSING_NAME = re.compile(
-    r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)|names(?= \S+, but))"""
-    r""" ["']?(?P<name>\w+)"""
-)
+_DATABASE_COLUMN = re.compile(r"""(?:no such column:|Unknown column|column(?= \S+ does not exist)) ["']?(\w+)""")
 _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 """The path of a request may contain a cursor, or a field of a parent record."""
 _QUOTED = re.compile(r'".*"', re.DOTALL)
@@ -60,25 +57,33 @@ _CAUSES = {
 }
 
 
-def redact_error(task: Task, code: str, text: str, place: str = "") -> str:
-    """Return what the main mesh may learn of an error. `place`: where its text is, if the task does not show it."""
+def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place: str = "", table: str = "") -> str:
+    """Return what the main mesh may learn of an error.
+
+    `place`: where its text is, if the task does not show it. `table`: the table that it has stopped.
+    """
     spec = msgspec.json.encode(task.spec).decode()
     if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
         if code == "source-missing" and task.spec["source"].get("query"):
             known = f"{spec} {task.spec['source']['query']}".lower()
             text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
         return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
-    details = list(dict.fromkeys(_PHRASES.findall(text)))
-    if (missing := _MISSING_NAME.search(text)) and re.search(rf"\b{missing['name']}\b", spec):
-        details.append(f"there is no column {missing['name']}")
+    fault = fault or convert_old_error(text)
+    details = list(dict.fromkeys(filter(None, [fault.cause, *_DATABASE_PHRASES.findall(text)])))
+    column = fault.column or next(iter(_DATABASE_COLUMN.findall(text)), "")
+    if column and re.search(rf"\b{re.escape(column)}\b", spec):
+        if table:
+            return f"it has no column {column}, which the task names; restore the column, or change the task"
+        details.append(f"there is no column {column}")
     if re.fullmatch(r"http-[0-9]{3}", code):
         details.append(f"the server answers with the status {code[5:]}")
-    code = "records" if "set expect.records" in text else code
-    code = "empty-input" if "so the earlier result stays" in text else code  # a failed publish keeps only its text
+    code = fault.code or code
+    if code in ("failed", "nothing-usable") and task.run:
+        code = "records" if task.run.records.written < (task.spec.get("expect", {}).get("records") or 0) else code
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
-    if "--full-refresh" in text:
-        cause += f"; `collect run {task.name} --site SITE --full-refresh` collects everything again"
-    if "changes may be lost" in text:
+    if FULL_REFRESH in fault.remedies:
+        cause += f"; `{Rerun(task=str(task.name)).narrow(table, at_site=True).command}` collects everything again"
+    if fault.cause == CHANGES_LOST:
         cause += ", and so does --reload, which keeps the other rows of the sink"
     return f"{cause}; the message may quote records, so it stays at the site: {place or _format_command('why', task)}"
 
@@ -91,18 +96,11 @@ def _describe_stopped_tables(task: Task) -> Iterator[str]:
 
 
 def _redact_stop(task: Task, table: ChangeTable) -> str:
-    """Return the cause and the remedy, with the commands as they are given in the main mesh."""
+    """Return the cause and the remedy. The jobs of a site word their remedies for the main mesh."""
     reason = table.reason or ""
-    run = f"collect run {task.name}"
-    is_about_schema = table.code in _SCHEMA_CODES and task.spec["source"]["plugin"] in _LOG_SOURCES
-    if table.code and not is_about_schema:
-        reason = redact_error(task, table.code, reason)
-        reason = reason.replace(_format_command("why", task), _format_command("show", task))
-        reason = reason.replace("--full-refresh`", f"--full-refresh --stream {shlex.quote(table.name)}`")
-        if missing := re.search(r"there is no column (\w+)", reason):
-            reason = f"it has no column {missing[1]}, which the task names; restore the column, or change the task"
-    reason = reason.replace(f"{run} --tenant {task.tenant} --accept-new", f"{run} --accept-new")
-    return reason.replace(f"{run} --tenant {task.tenant}", f"{run} --site SITE")
+    if not table.code or (table.code in _SCHEMA_CODES and task.spec["source"]["plugin"] in _LOG_SOURCES):
+        return reason
+    return redact_error(task, table.code, reason, table.fault, place=_format_command("show", task), table=table.name)
 
 
 def _describe_held_names(task: Task) -> list[str]:
@@ -137,9 +135,9 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
     elif error is not None:
         report.code = error.code
-        report.error = redact_error(task, error.code, error.reason)
+        report.error = redact_error(task, error.code, error.reason, error.fault)
     elif task.last_run == "failed":  # the next run has begun
-        report.error = redact_error(task, "", task.last_error or "")
+        report.error = redact_error(task, "", task.last_error or "", task.last_fault)
         report.code = "failed"
     elif (task.reason or "").startswith(NO_NODE):
         report.code = "no-node"
@@ -168,10 +166,8 @@ def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
         return earlier
     texts = []
     for match in filter(None, map(rewinds.WARNING.match, task.run.warnings)):
-        only = f" --stream {shlex.quote(match['stream'])}" if match["stream"] else ""
-        texts.append(
-            f"{match[0]} to copy all rows again, run `collect run {task.name} --site SITE --full-refresh{only}`"
-        )
+        refresh = Rerun(task=str(task.name)).narrow(match["stream"] or "", at_site=True)
+        texts.append(f"{match[0]} to copy all rows again, {refresh}")
     return texts
 
 

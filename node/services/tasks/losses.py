@@ -20,6 +20,7 @@ import msgspec
 
 from collect_node.plugin import RoutesChanges, Source
 from collect_node.plugin.changes import RowCount
+from collect_node.plugin.faults import OTHER_WRITER, REPLACE_SINK, convert_old_error
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
@@ -37,7 +38,6 @@ from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.trial import build_trial_job
-from node.execution.pipeline.sink_check import is_replaced_on_accept, reports_other_writer
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -459,13 +459,14 @@ class TaskLosses:
 
     def _is_taken_over(self, stream: StreamDetail, *, restarts: bool) -> bool:
         """Check whether a run that accepts the sink as it is may replace rows that the task has not written."""
-        error = stream.error or ""
+        fault = stream.fault or convert_old_error(stream.error)
         if not restarts:
             is_new = stream.mode == "full" and self._reader.describe_task().run is None
-            return is_new or is_replaced_on_accept(error)
+            return is_new or REPLACE_SINK in fault.remedies
         if stream.mode == "changes":
-            return reports_other_writer(self._reader.describe_task().last_error or "")
-        return reports_other_writer(error) or not self._has_rows(stream)
+            task = self._reader.describe_task()
+            return (task.last_fault or convert_old_error(task.last_error)).cause == OTHER_WRITER
+        return fault.cause == OTHER_WRITER or not self._has_rows(stream)
 
     def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:
         """Count the rows of the copies. The runs tell that only if all of them are listed, and have only appended."""

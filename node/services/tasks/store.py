@@ -1,10 +1,11 @@
 """Reads and writes the tasks in the slots that this node holds. A write returns once enough disks have it."""
 
 import asyncio
-import shlex
 import uuid
 from collections.abc import Iterable, Mapping
 
+from collect_node.plugin.faults import FULL_REFRESH
+from collect_node.plugin.remedies import Rerun
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
 from node.core import user_facts
@@ -135,10 +136,8 @@ def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool)
     texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
     if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
-        only = "".join(
-            f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
-        )
-        option = "--reload" if can_reload else f"--full-refresh{only}"
-        command = f"collect run {reader.group.name or reader.id} {option}"
-        texts.append(f"the earlier rows lack the new columns until they change; to fill them, run `{command}`")
+        task = reader.group.name or str(reader.id)
+        only = tuple(name for name in incomplete if name and reader.effective.spec.streams)
+        remedy = Rerun("reload", task) if can_reload else Rerun(FULL_REFRESH, task, only)
+        texts.append(f"the earlier rows lack the new columns until they change; to fill them, {remedy}")
     return texts

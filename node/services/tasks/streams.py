@@ -394,6 +394,7 @@ def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
     status = StreamStatus(
         name="", state=run.state, mode=task.mode, records=run.records, bytes=run.bytes,
         error=run.error, cursor_field=section.field if section else None, dead_letters=task.dead_letters,
+        fault=run.fault,
     )  # fmt: skip
     status.cursor = reader.compute_coverage().cursor
     return [status]
@@ -483,6 +484,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
     task_error = task.last_error if following == "failed" else None
+    task_fault = task.last_fault if task_error else None
     for name, table in sorted(position.tables.items()):
         state = table.shown_status or ("loading" if table.load else following)
         is_current = table.live and not table.status
@@ -491,6 +493,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
             state=state,
             mode="changes",
             error=table.shown_reason if table.shown_status else task_error,
+            fault=table.fault if table.shown_status else task_fault,
             warnings=[table.reason] if table.reason and not table.shown_status else [],
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
             rows=table.records,

@@ -34,6 +34,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.options import InvalidOption, require_package
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
@@ -160,7 +161,7 @@ class ExcelReader(SequenceReader):
         ):
             problem = f"there is no sheet {sheet!r}" if sheet else "it has several sheets"
             names = ", ".join(list_sheets(self._input_file, "*"))
-            remedy = "choose one with the option sheet, or with --table in `collect copy`"
+            remedy = Phrase("choose-sheet", "choose one with the option sheet")
             raise Permanent(f"{self._name}: {problem}; {remedy}: {names}", code="sheet")
         super()._open_segment(segment, make_filter)
         own = {name: Field(name, kind, inferred=True) for name, kind in self._types.items()}

@@ -769,8 +769,8 @@ class FileSource(Source[FileOptionsT]):
             "before cannot be told from new ones"
         )
         if not request.needs_order:
-            refresh = f"turn compact off and run `{self.context.refresh_command}`"
-            raise Permanent(problem, code="source-compacted", remedy=f"copy in full, upsert by a key, or {refresh}")
+            remedy = ("copy in full, upsert by a key, or turn compact off and ", self.context.refresh)
+            raise Permanent(problem, code="source-compacted", remedy=remedy)
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
 
     def _warn_of_changed_files(self, unread: UnreadSegments) -> None:

@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.options import InvalidOption, OptionProblem, check_url, report_ignored, require_package
+from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network, find_role
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure, Gcs
@@ -42,7 +43,7 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
         raise InvalidOption(
             "path",
             f"begins with {scheme}://, which this plugin does not support",
-            allowed=["a path below a root", *(f"{name}://" for name in schemes)],
+            allowed=[f"a path{Phrase('node-only', ' below a root')}", *(f"{name}://" for name in schemes)],
         )
     option = get_store_option(path)
     authority = rest.partition("/")[0]

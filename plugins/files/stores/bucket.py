@@ -13,6 +13,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.context import AwsKeys, RenewedSecret
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about
+from collect_node.plugin.remedies import Phrase, Remedy, format_remedy
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
@@ -45,7 +46,11 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     noun: ClassVar[str] = "bucket"
     delete_batch: ClassVar[int] = 1000
-    login_remedy: ClassVar[str] = "check access_key and secret_key in the table s3, and what that key may do"
+    login_remedy: ClassVar[Remedy] = (
+        "check ",
+        Phrase("s3-keys", "access_key and secret_key in the table s3"),
+        ", and what that key may do",
+    )
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[\w-]*", self.region, re.ASCII):
@@ -223,7 +228,9 @@ class Bucket:
             return Permanent(f"{self._where}: {problem}", code="bucket")
         if isinstance(self._options, S3) and (code in _WRONG_REGION_CODES or "configured region" in text):
             region = f"the bucket is not in the region {self._options.region!r}"
-            return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
+            return Permanent(
+                f"{self._where}: {region}", remedy=Phrase("s3-region", "set the region in the table s3"), code="bucket"
+            )
         if status == "412":
             return build_file_changed_error(self._where, "a file has changed")
         # The answer to a HEAD request has no body that could name the reason.
@@ -232,7 +239,7 @@ class Bucket:
             return Retryable(f"{self._where}: the temporary keys seem to have expired", code="expired")
         if status in ("401", "403"):
             detail = f" ({message})" if message else ""
-            remedy = self._options.login_remedy
+            remedy = format_remedy(self._options.login_remedy)
             if self._role is not None:
                 self._role.discard()
                 remedy = "check what the role may do in this bucket"

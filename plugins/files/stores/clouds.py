@@ -13,6 +13,7 @@ import msgspec
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.options import InvalidOption, Secret, about, check_url
+from collect_node.plugin.remedies import Phrase, Remedy
 
 if TYPE_CHECKING:
     from obstore.store import AzureStore, GCSStore
@@ -55,7 +56,11 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     noun: ClassVar[str] = "container"
     delete_batch: ClassVar[int] = 256
-    login_remedy: ClassVar[str] = "check the key, SAS token or connection string in the table azure, and what it allows"
+    login_remedy: ClassVar[Remedy] = (
+        "check ",
+        Phrase("azure-key", "the key, SAS token or connection string in the table azure"),
+        ", and what it allows",
+    )
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[a-z0-9]*", self.account):
@@ -98,7 +103,7 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         """Raise Permanent if the values of the secrets are malformed. Call it after `resolve_account`."""
         if self.connection_string or not self.url or (self.account_key and not self.account):
             problem = "the connection string needs AccountName and AccountKey, or a SharedAccessSignature"
-            missing = "no storage account is named; set account in the table azure"
+            missing = f"no storage account is named; {Phrase('azure-account', 'set account in the table azure')}"
             raise Permanent(problem if self.connection_string else missing, code="options")
         try:
             base64.b64decode(self.account_key, validate=True)
@@ -132,7 +137,11 @@ class Gcs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     noun: ClassVar[str] = "bucket"
     delete_batch: ClassVar[int] = 1
-    login_remedy: ClassVar[str] = "check service_account_key in the table gcs, and what that account may do"
+    login_remedy: ClassVar[Remedy] = (
+        "check ",
+        Phrase("gcs-key", "service_account_key in the table gcs"),
+        ", and what that account may do",
+    )
 
     def __post_init__(self) -> None:
         check_endpoint(self.url, "https://gcs.example.org")

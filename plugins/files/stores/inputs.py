@@ -31,6 +31,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.options import InvalidOption
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import OpenFolder, OutsideRoot, get_fixed_prefix, is_pattern
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
@@ -466,7 +467,7 @@ def hash_content(input_file: InputFile) -> str:
 
 
 def build_file_changed_error(name: str, change: str) -> Permanent:
-    return Permanent(f"{name}: {change}; submit the task again", code="source-changed")
+    return Permanent(f"{name}: {change}; {Phrase('resubmit')}", code="source-changed")
 
 
 @contextlib.contextmanager
@@ -481,7 +482,8 @@ def translate_read_error(name: str, error: BaseException) -> CollectError:
     """Return the CollectError for an error of the system or a codec while reading `name`."""
     if isinstance(error, OutsideRoot):
         return Permanent(
-            f"{name}: {error.strerror}; use a path inside it, or declare the other folder as a root in node.toml",
+            f"{name}: {error.strerror}; use a path inside it"
+            f"{Phrase('node-only', ', or declare the other folder as a root in node.toml')}",
             code="path",
         )
     if isinstance(error, FileNotFoundError):

@@ -22,6 +22,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.connections import SshTunnel
 from plugins.files.stores.inputs import FileLocation, StoredFile, suggest_similar_name, translate_read_errors
@@ -116,12 +117,8 @@ class _SftpSession(SshSession):
         finally:
             self._remove_user()
 
-    async def _open_session(self) -> "SSHClientConnection":
-        try:
-            return await super()._open_session()
-        except Permanent as error:
-            remedy = "set the new host_key in the table sftp, or add the connection again"
-            raise Permanent(str(error).replace("add the connection again", remedy), code=error.code) from None
+    def _suggest_host_key(self) -> str:
+        return f"{Phrase('sftp-host-key', 'set the new host_key in the table sftp')}, or "
 
     async def _ensure_client(self, session: "SSHClientConnection") -> "SFTPClient":
         import asyncssh

@@ -15,6 +15,7 @@ import msgspec
 
 from collect_node.platform.files import can_detect_writers, is_open_for_writing
 from collect_node.plugin import InvalidOption, Retryable
+from collect_node.plugin.remedies import SetOption
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
 
@@ -160,7 +161,7 @@ def _name_files(first: str, count: int) -> str:
 
 def _describe_remedy(waits: dict[str, tuple[float, str]]) -> str:
     if waits:
-        return "if it is complete, or is a log, set the option min_age = 0"
+        return f"if it is complete, or is a log, {SetOption('source.min_age', 0, 'set the option min_age = 0')}"
     return "if it is complete, rename it, or end path with its suffix"
 
 

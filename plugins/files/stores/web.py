@@ -21,6 +21,7 @@ import aiohttp
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
+from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.echo import EchoFilter
@@ -121,8 +122,8 @@ class WebFile(FileLocation):
             async for block in self._read_blocks(response, self._max_download, excess):
                 if shutil.disk_usage(file.name).free < min(file.tell(), DISK_RESERVE):
                     raise Retryable(
-                        f"{self._name}: the temporary folder of the node has no room for a copy; free some space, or "
-                        "set TMPDIR for the node",
+                        f"{self._name}: the temporary folder of {Phrase('node', 'the node')} has no room for a copy; "
+                        f"free some space, or set TMPDIR{Phrase('node-only', ' for the node')}",
                         code="disk",
                     )
                 file.write(block)
@@ -183,7 +184,9 @@ class WebFile(FileLocation):
         if status == 429 or status >= 500:
             return Retryable(message, code="unreachable")
         if status in (401, 403):
-            return Permanent(f"{message}; if it wants a token, set the option headers", code="access")
+            return Permanent(
+                f"{message}; {Phrase('http-login', 'if it wants a token, set the option headers')}", code="access"
+            )
         return Permanent(f"{message}; check the URL", code="source-missing")
 
 

@@ -23,6 +23,8 @@ from collect_node.plugin.runs import encode_position
 from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.files.stores.store import FileStore
 
+WORK_SUFFIX = ".collect"
+"""Ends the name of the hidden folder in which `collect copy` has a single file built."""
 OWNER_FILE = ".collect-owner"
 COMMITS_FOLDER = "_commits"
 TEMP_FOLDER = f"{COMMITS_FOLDER}/@parts"

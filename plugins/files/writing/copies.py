@@ -6,6 +6,7 @@ from pathlib import PurePath
 from typing import IO
 
 from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.remedies import Rerun
 from plugins.files.stores.compression import SUFFIXES
 from plugins.files.stores.inputs import CORRUPTION_ERRORS, DECOMPRESSORS
 from plugins.files.stores.store import FileStore
@@ -51,8 +52,8 @@ class PublishedFiles:
         except (ValueError, OSError, *CORRUPTION_ERRORS) as error:
             self._require_same_result()
             raise Permanent(
-                f"{self._path}: the published file {name} cannot be read ({error}); restore it, or run the task with "
-                "`--full-refresh`",
+                f"{self._path}: the published file {name} cannot be read ({error})",
+                remedy=("restore it, or ", Rerun()),
                 code="unreadable",
             ) from None
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from collect_node.plugin import Permanent
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import ExportPiece
+from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 
@@ -59,7 +60,7 @@ def read_export_piece(
             return ExportPiece(b"", None)
         if resume_from == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
             raise _CannotExport(
-                f"{path}/{lost} is missing; `collect cluster verify` says what to do about it", code="missing"
+                f"{path}/{lost} is missing; {Phrase('verify')} says what to do about it", code="missing"
             )
         if is_csv and not offset:
             offset = _skip_header(store, files, index)

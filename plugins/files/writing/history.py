@@ -46,6 +46,7 @@ from collect_node.plugin import (
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.data import SinkContent, is_reload_record
+from collect_node.plugin.remedies import Remedy
 from collect_node.plugin.runs import build_superseded_error, require_position
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
@@ -240,8 +241,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         if await self._root.use_store(read_journal) != self._journal:
             raise PositionMoved(None)
         if is_known:
-            remedy = f"restore it, or run `{sink.context.refresh_command}`"
-            raise Permanent(f"{sink.options.path} no longer has the earlier changes; {remedy}", code="sink-behind")
+            remedy: Remedy = ("restore it, or ", sink.context.refresh)
+            raise Permanent(f"{sink.options.path} no longer has the earlier changes", code="sink-behind", remedy=remedy)
         remedy = "move that folder away, or choose another path"
         raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
 

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Position, Retryable
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.runs import PublishedResult, RunRank, rank_run, select_published_runs
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import (
@@ -211,9 +212,7 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         """Raises PageLost."""
         hidden = load_record(store, self.renames[name], Page) if name in self.renames else None
         if (page := hidden or load_record(store, name, Page)) is None:
-            raise PageLost(
-                f"{name} is missing, which lists earlier runs; restore it, or run the task with `--full-refresh`"
-            )
+            raise PageLost(f"{name} is missing, which lists earlier runs", remedy=("restore it, or ", Rerun()))
         return page
 
     def load_pages(self, store: FileStore, wanted: Callable[[Archive], object] = bool) -> None:

@@ -9,6 +9,7 @@ import json
 from dataclasses import dataclass
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import rank_run
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
@@ -27,7 +28,7 @@ from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, Pa
 
 def build_lost_files_error(path: str, what: str) -> Retryable:
     return Retryable(
-        f"{path}: files that this run committed are missing ({what}); restore them and retry, or submit the task again",
+        f"{path}: files that this run committed are missing ({what}); restore them and retry, or {Phrase('resubmit')}",
         code="sink-lost",
     )
 
@@ -35,7 +36,7 @@ def build_lost_files_error(path: str, what: str) -> Retryable:
 def build_published_error(run: str) -> Permanent:
     return Permanent(
         f"run {run} is published and accepts no more records, or later runs have taken its place; start a new run "
-        "with `collect run`",
+        f"{Phrase('new-run')}",
         code="published",
     )
 

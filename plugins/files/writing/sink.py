@@ -56,6 +56,7 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
@@ -69,6 +70,7 @@ from plugins.files.writing.commits import (
     COMMITS_FOLDER,
     OWNER_FILE,
     TEMP_FOLDER,
+    WORK_SUFFIX,
     CommitChain,
     CommitRecord,
     FolderOwner,
@@ -458,7 +460,9 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def _read_owner(self, store: FileStore) -> FolderOwner:
         """Raise Permanent if another version of the program has written the folder."""
         owner = read_folder_owner(store)
-        hidden = f"that file and the hidden folder .{self._single_file} beside it"
+        parent = self.options.path.rpartition("/")[0].rpartition("/")[2]
+        folder = parent if parent.endswith(WORK_SUFFIX) else f".{self._single_file}"
+        hidden = f"that file and the hidden folder {folder} beside it"
         state = hidden if self._single_file else "that folder"
         require_state_format(owner.version, place=repr(self.options.path), state=state)
         return owner
@@ -502,7 +506,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             plugin = "delta" if "_delta_log" in folders else "iceberg"
             raise Permanent(
                 f"{self._path!r} is a table of the format {plugin}, whose readers would not see plain files; choose "
-                f"another path, or use the sink {plugin} (in `collect copy`, write {plugin}: before the path)",
+                f"another path, or {Phrase('choose-sink', f'use the sink {plugin}', {'plugin': plugin})}",
                 code="folder-taken",
             )
 
@@ -623,7 +627,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._discard_parts()
         return Permanent(
             f"run {self._context.run} was replaced by a newer one; if you have restored the task to an earlier time, "
-            "restore its sink too, or run `collect task retry` after `--sinks current`",
+            f"restore its sink too, or run {Phrase('retry')} after `--sinks current`",
             code="superseded",
         )
 

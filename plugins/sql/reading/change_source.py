@@ -19,6 +19,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.faults import NO_PRIMARY_KEY, Fault
 from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.values import to_json_value
 from plugins.capabilities import OmitsTables, ReadsDefinitions
@@ -259,7 +260,11 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         """Give the open transaction one snapshot, and leave the changes that it contains out of the log
         of the table.
         """
-        raise Permanent(f"table {table} has no primary key, so its changes cannot be followed", code="key")
+        raise Permanent(
+            f"table {table} has no primary key, so its changes cannot be followed",
+            code="key",
+            fault=Fault(cause=NO_PRIMARY_KEY),
+        )
 
     def _convert_page(self, described: Relation, rows: KeysetScan, page: RowPage, context: CollectContext) -> TablePage:
         schema = described.schema

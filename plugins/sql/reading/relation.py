@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
+from collect_node.plugin.faults import Fault
 from plugins.options.decoding import find_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
@@ -63,7 +64,11 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     def get_column(self, name: str) -> Column:
         """Raise Permanent if there is no such column."""
         if name not in self.columns:
-            raise Permanent(f"{self.name}: has no field {name!r}; {_suggest_name(name, self.columns)}", code="field")
+            raise Permanent(
+                f"{self.name}: has no field {name!r}; {_suggest_name(name, self.columns)}",
+                code="field",
+                fault=Fault(column=name),
+            )
         return self.columns[name]
 
     def has_index_on(self, column: Column) -> bool:

@@ -37,6 +37,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.remedies import Phrase
 from plugins.capabilities import ListsColumns, OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
 from plugins.reading.boundary import find_future_limit
 from plugins.reading.row_security import HIDDEN_ROWS
@@ -203,7 +204,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             place = "the database" if options.schema in (None, ALL_SCHEMAS) else f"the schema {options.schema!r}"
             unreadable = ", ".join(self._survey.unreadable_schemas) if self._survey else ""
             reason = f" that the user may read; ask for the privilege to read {unreadable}" if unreadable else ""
-            raise Permanent(f"{db.label}: {place} has no tables{reason}", code="source-missing")
+            hint = Phrase("all-schemas", "") if options.schema == "public" else ""
+            raise Permanent(f"{db.label}: {place} has no tables{reason or hint}", code="source-missing")
         return names
 
     async def _list_tables(self) -> Mapping[str, int | None]:
@@ -357,7 +359,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         except Permanent as error:
             if error.code != "value" or table.table is None:
                 raise
-            raise Permanent(f"table {table.name}: {error.message}", code=error.code) from error
+            raise Permanent(f"table {table.name}: {error.message}", code=error.code, fault=error.fault) from error
 
     async def read_rows(
         self, stream: str, selection: RowSelection, context: CollectContext

@@ -33,6 +33,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, Alteration, ChangeStep
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.errors import DestinationNames
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import require_position
 from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
@@ -171,8 +172,8 @@ class Mirror(SinkPart):
             and await self.schemas.describe_table(table) is None
         ):
             raise Permanent(
-                f"table {table!r} of {self.db.label} has been dropped, so the copy of {target.name!r} is incomplete; "
-                f"to load it again, run `{self.schemas.context.refresh_command}`",
+                f"table {table!r} of {self.db.label} has been dropped, so the copy of {target.name!r} is incomplete",
+                remedy=("to load it again, ", self.schemas.context.refresh),
                 code="sink-behind",
             )
 
@@ -329,14 +330,14 @@ class Mirror(SinkPart):
     async def _require_site_rows(self, name: str) -> None:
         has_rows = await self.schemas.describe_table(name) and await self.schemas.has_own_rows(name)
         if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
-            raise build_lost_rows_error(name, self.schemas.context.refresh_command)
+            raise build_lost_rows_error(name, self.schemas.context.refresh)
 
     async def _require_own_rows(self, target: _Target) -> None:
         if not target.load and await self.ownership.is_table_shared(target.name):
             raise Permanent(
                 f"the source has emptied its table with TRUNCATE, but table {target.name!r} of {self.db.label} also "
-                "has rows from elsewhere; delete the rows of this task there, and run "
-                f"`{self.schemas.context.refresh_command}`",
+                "has rows from elsewhere",
+                remedy=("delete the rows of this task there, and ", self.schemas.context.refresh),
                 code="table-taken",
             )
 
@@ -517,7 +518,7 @@ class Mirror(SinkPart):
             if await self.ownership.is_table_shared(name):
                 await self.schemas.context.alert(
                     f"table {name} also has rows from elsewhere, so its load has deleted none. Rows that the source "
-                    "no longer had at that time stay; `collect diff` finds them"
+                    f"no longer had at that time stay; {Phrase('compare')} finds them"
                 )
             elif not transfer.starts_over:
                 await self._mark_missing_rows(name, keys[name])

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from collect_node.plugin import Retryable, RunSummary
+from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
     build_superseded_error,
@@ -162,7 +163,7 @@ class SqlPublisher(SinkPart):
         if lost and sum(records for _, records in rows) < self.run.records:
             raise Retryable(
                 f"{self.db.label}: records that this run committed are missing (shard {lost[0]}); "
-                "restore the database and retry, or submit the task again",
+                f"restore the database and retry, or {Phrase('resubmit')}",
                 code="sink-lost",
             )
 

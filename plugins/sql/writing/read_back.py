@@ -57,7 +57,7 @@ class TableCopy(SinkPart):
 
     async def describe_copy(self, stored: StoredCopy) -> StoredCopy:
         """Complete what `Comparable.describe_copy` has found."""
-        refresh = f"run `{self.schemas.context.refresh_command}`"
+        refresh = self.schemas.context.refresh
         if self.copy.changes and not self.copy.key and self.on_delete != "delete":
             raise Permanent(
                 f"table {self.name!r} has no key, so it keeps each delete as a row and cannot be compared; set "

@@ -300,7 +300,7 @@ class RowTransfer:
             return
         if (missed := await self._count_live_rows(name, on_delete) - keys) > 0:
             context = self._schemas.context
-            remedy = f"run `{context.refresh_command}`"
+            remedy = str(context.refresh)
             if await self._ownership.is_table_shared(name):  # a refresh spares the rows of such a table
                 remedy = f"empty the table and {remedy}"
             context.warn(explain_missed_deletes(f"table {name!r}", missed, remedy))

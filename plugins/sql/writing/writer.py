@@ -33,6 +33,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.remedies import Phrase, Remedy
 from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
@@ -488,9 +489,9 @@ class ShardWriter(SinkPart):
 
     def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
         """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
-        remedy = error.remedy
+        remedy: Remedy = error.remedy_parts
         if self.schemas.site:  # a full refresh does not change the types of a shared table
-            remedy = remedy and (
+            remedy = error.remedy and (
                 "Other sites share that column; to change its type, alter the table by hand. To keep the old type, "
                 "convert the field with `types` in the transform `fields`"
             )
@@ -505,9 +506,12 @@ class ShardWriter(SinkPart):
             if self.schemas.site:
                 raise build_site_key_error(name, key)
             raise Permanent(
-                f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}). To "
-                f"replace the copy with the new key, run `{self.schemas.context.refresh_command}`. To keep the old "
-                f"key, give the sink key = {msgspec.json.encode(old).decode()}",
+                f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}).",
+                remedy=(
+                    "To replace the copy with the new key, ",
+                    self.schemas.context.refresh,
+                    f". To keep the old key, give the sink key = {msgspec.json.encode(old).decode()}",
+                ),
                 code="schema-changed",
             )
 
@@ -599,9 +603,7 @@ class ShardWriter(SinkPart):
             condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
             statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
             if await db.fetch_rows(statement, *where.values, bound):
-                reason = (
-                    f"the table has this row with a later {version}; discard it with `collect task errors --discard`"
-                )
+                reason = f"the table has this row with a later {version}; {Phrase('discard-letter')}"
                 raise Permanent(reason, code="refused")
 
     async def _apply_insert(self, write: TableWrite) -> None:

@@ -50,7 +50,7 @@ OWNER = "owner"
 
 @contextlib.asynccontextmanager
 async def open_source(base: ScratchDatabase, alerts: list[str], **options: str) -> AsyncIterator[PostgresqlChanges]:
-    async def note_alert(text: str, **_: bool) -> None:
+    async def note_alert(text: str, **_: object) -> None:
         alerts.append(text)
 
     source = PostgresqlChanges()

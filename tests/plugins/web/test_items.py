@@ -44,7 +44,7 @@ class Crawler:
         self.alerts: list[str] = []
         self.warnings: list[str] = []
 
-    async def _raise_alert(self, text: str, **_: bool) -> None:
+    async def _raise_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)
 
     async def crawl(self, mode: str = "incremental", *, interrupts: bool = False, **given: Any) -> list[Record]:

@@ -34,7 +34,7 @@ from tests.scenarios.mesh import wait_until
 from tests.waiting import HANG_TIMEOUT
 
 WARNINGS: list[str] = []
-TROUBLES: dict[str, dict[str, bool]] = {}
+TROUBLES: dict[str, dict[str, Any]] = {}
 
 
 class WarningService(Service):

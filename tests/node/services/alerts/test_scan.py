@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from collect_node.plugin.changes import ChangePosition, TableState, format_stop_alert, parse_stop_alert
+from collect_node.plugin.changes import ChangePosition, TableState, build_stop_alert
 from collect_node.schema.alerts import AlertExample
 from node.services.alerts.raised import RaisedAlert, is_table_stopped
 from node.services.alerts.symptoms import Symptom
@@ -30,9 +30,9 @@ from tests.scenarios.test_alerts import FAILING
 def test_the_checkpoint_decides_whether_a_table_is_still_stopped(
     tables: dict[str, TableState], seconds_later: int, *, expected: bool | None
 ) -> None:
-    text = format_stop_alert("t 1", "it has no primary key")
+    text, fault = build_stop_alert("t 1", "it has no primary key")
     symptom = Symptom("default", "plugin", text, AlertExample("mirror", text))
-    alert = RaisedAlert(symptom, parse_stop_alert(text), boottime=0, wall_ms=1_000_000)
+    alert = RaisedAlert(symptom, fault.table, boottime=0, wall_ms=1_000_000)
     assert is_table_stopped(alert, ChangePosition(log=1, tables=tables, at=1000 + seconds_later)) is expected
 
 

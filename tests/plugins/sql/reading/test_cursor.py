@@ -35,7 +35,7 @@ class IncrementalTask:
         self.notes: dict[str, Any] = {}
         self.alerts: list[str] = []
 
-    async def _record_alert(self, text: str, **_: bool) -> None:
+    async def _record_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)
 
     async def collect(self, *between: str) -> list[int]:

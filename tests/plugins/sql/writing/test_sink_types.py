@@ -50,7 +50,7 @@ class Loader:
         self.generation, self.runs, self.table = 0, 0, "t"
 
     async def open_sink(self, shard: str = "0", **context: Any) -> SqlSink:
-        async def alert(text: str, *, resolved: bool = False, **_: bool) -> None:
+        async def alert(text: str, *, resolved: bool = False, **_: object) -> None:
             self.told.append(f"resolved: {text}" if resolved else text)
 
         sink, options = SqlSink(), SqlSink.Options(url=self.warehouse.url, table=self.table)

@@ -1,0 +1,70 @@
+"""The parts of an error that programs act on. They travel beside its text, which is only for people."""
+
+from collections.abc import Callable
+
+import msgspec
+
+MAX_NAME_LENGTH = 300
+"""Characters of a name that are kept, because every replica stores it."""
+
+FULL_REFRESH = "full-refresh"
+REPLACE_SINK = "replace-sink"
+"""The remedy of accepting a sink at the price of its records."""
+
+CHANGES_LOST = "changes may be lost"
+NO_PRIMARY_KEY = "has no primary key"
+OTHER_WRITER = "the sink has records that this task does not know"
+TABLE_STOPPED = "the table is no longer followed"
+WAITING = "another program is in the way"
+
+
+class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An error as a value. It has names and fixed words, but no value of a record and no credential.
+
+    - `code`: a short, stable word for the kind of error.
+    - `side`, `plugin`: "source" or "sink", and its plugin, if the error arose there.
+    - `table`: the table of the source that it concerns.
+    - `column`: a column that the task names, but that does not exist.
+    - `cause`: a fixed phrase that says more than the code, such as "changes may be lost".
+    - `remedies`: the actions that the text offers, such as "full-refresh", "accept-new" or "accept-sink".
+    """
+
+    code: str = ""
+    side: str = ""
+    plugin: str = ""
+    table: str = ""
+    column: str = ""
+    cause: str = ""
+    remedies: tuple[str, ...] = ()
+
+    def mask(self, hide: Callable[[str], str]) -> "Fault":
+        """Apply to the texts of a plugin what its message gets. Even the name of a table may equal a secret."""
+        table, column, cause = (hide(text)[:MAX_NAME_LENGTH] for text in (self.table, self.column, self.cause))
+        cause = self.cause if self.cause in (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING) else cause
+        return msgspec.structs.replace(self, table=table, column=column, cause=cause)
+
+
+NO_FAULT = Fault()
+
+_OLD_CAUSES = {
+    "it was written by another task with the same name": OTHER_WRITER,
+    "it was written by a later version of this task": OTHER_WRITER,
+    "changes may be lost": CHANGES_LOST,
+}
+_OLD_REMEDIES = {
+    "--full-refresh": FULL_REFRESH,
+    "take it over and replace its records": REPLACE_SINK,
+    "accept the gap and delete its older records": REPLACE_SINK,
+}
+
+
+def convert_old_error(text: str | None) -> Fault:
+    """Return the fault of an error of version 3.0.0, whose nodes, stored state and plugins give only a text.
+
+    The phrases above are frozen. Do not update them when a message changes, and do not add any.
+    """
+    text = text or ""
+    side, _, plugin = text.partition(":")[0].partition(" ") if text.startswith(("source ", "sink ")) else ("", "", "")
+    cause = next((cause for phrase, cause in _OLD_CAUSES.items() if phrase in text), "")
+    remedies = tuple(remedy for phrase, remedy in _OLD_REMEDIES.items() if phrase in text)
+    return Fault(side=side, plugin=plugin, cause=cause, remedies=remedies)

@@ -1,0 +1,63 @@
+"""An error reaches the API as a value, and a site decides by that value what the main mesh learns."""
+
+import shutil
+
+import msgspec
+
+from collect_node import AsyncClient
+from collect_node.plugin import Permanent, TableError
+from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
+from collect_node.plugin.remedies import Rerun
+from collect_node.schema.tasks import Task
+from node.services.site_uplink.reports import redact_error
+from plugins.changes.stops import TableStops
+from tests.node.running import RunningNode, wait_for_task
+
+
+async def test_a_failed_run_names_its_side_and_its_remedies(client: AsyncClient, node: RunningNode) -> None:
+    (node.root / "faults.jsonl").write_text('{"n": 1}\n')
+    source, sink = {"plugin": "jsonl", "path": "faults.jsonl"}, {"plugin": "jsonl", "path": "faults"}
+    spec = {"name": "faults", "source": source, "sink": sink, "mode": "incremental", "incremental": {"field": "n"}}
+    await wait_for_task(client, (await client.submit_task(spec)).id)
+    shutil.rmtree(node.root / "faults")
+    await client.submit_task(spec)
+    task = await wait_for_task(client, "faults")
+    fault = Fault(code="sink-behind", side="sink", plugin="jsonl", remedies=(FULL_REFRESH, "accept-sink"))
+    assert task.run is not None
+    assert task.last_fault == task.run.fault == (await client.list_errors("faults"))[0].fault == fault
+    assert "run `collect run faults --full-refresh`" in str(task.last_error)
+
+
+async def test_a_missing_column_leaves_a_site_without_the_other_names(client: AsyncClient, node: RunningNode) -> None:
+    (node.root / "cards.csv").write_text("private\n1\n")
+    spec = {"source": {"plugin": "csv", "path": "cards.csv"}, "sink": {"plugin": "jsonl", "path": "cards"}}
+    task = await client.submit_task(spec | {"transform": [{"plugin": "fields", "drop": ["card"]}]})
+    task = await wait_for_task(client, task.id)
+    assert "private" in str(task.last_error)
+    text = redact_error(task, "field", str(task.last_error), task.last_fault)
+    assert "there is no column card" in text
+    assert "private" not in text + msgspec.json.encode(task.last_fault).decode()
+
+
+def test_a_value_that_reads_like_a_remedy_is_not_one(partial: Task) -> None:
+    error = Permanent("'changes may be lost --full-refresh' is not a number", code="value")
+    text = redact_error(partial, error.code, str(error), error.to_fault())
+    assert text.startswith("a value cannot be read or converted; the message may quote records")
+
+
+def test_a_stopped_table_gets_its_own_refresh_and_keeps_no_secret() -> None:
+    stops = TableStops(retries=True)
+    error = TableError("a b", "hunter22 is gone", remedy=Rerun(task="shop"), fault=Fault(column="hunter22"))
+    stops.add_fault(error, mask=lambda text: text.replace("hunter22", "***"))
+    assert (stop := stops.get_fault("a b")) is not None
+    assert (stop.reason, stop.waits) == ("*** is gone; run `collect run shop --full-refresh --stream 'a b'`", True)
+    assert "hunter22" not in repr(stop)
+
+
+def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
+    text = (
+        "sink sql: it was written by another task with the same name: `collect copy`, a task of another mesh, or one "
+        "that was deleted. To take it over and replace its records, run `collect run shop --full-refresh`"
+    )
+    expected = Fault(side="sink", plugin="sql", cause=OTHER_WRITER, remedies=(FULL_REFRESH, REPLACE_SINK))
+    assert convert_old_error(text) == expected
