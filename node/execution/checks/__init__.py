@@ -1,9 +1,8 @@
 """The rules that are checked before a run and before its publication, one in each file.
 
-    shared_names       checks the names that are given for several tables or shards
-    rewinds            notices a source that went back
-    cursor_gaps        warns of new columns and parents, whose data lies below the cursor
-    empty_input        keeps an empty input from replacing rows
+`checklist` lists them, and `subjects` has what they get to see. Two rules are not in its lists, because they do more
+than judge a run: `shared_names` reads samples to bind the names of a task, also for a preview, and
+`pipeline.sink_check` runs whenever a sink is opened, and stores the task's identity there.
 
 Within `node.execution`, it may import `host` and `pipeline`.
 """

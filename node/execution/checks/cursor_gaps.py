@@ -13,10 +13,12 @@ from collections.abc import Sequence
 
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
-from node.execution.checks.rewinds import format_gap
+from node.execution.checks.rewinds import check_gaps, format_gap
+from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
+from plugins.capabilities import ListsColumns, ReadsOffsets
 
 COLUMNS_KEY = "\ncolumns"
 """In the source state, beside the keys of the source."""
@@ -25,13 +27,21 @@ MAX_NAMES_LENGTH = 80
 _ADDED_COLUMN = re.compile(r"(?:^|: )column (.+?) was added as ")
 
 
-def compare_columns(plugins: JobPlugins, columns: Sequence[str]) -> tuple[list[str], dict[str, list[str]]]:
-    """Return the gaps that new columns leave, and what to add to the source state."""
-    known = plugins.facts.job.notes.get(COLUMNS_KEY)
-    if plugins.facts.job.since is None or known == [*columns]:
-        return [], {}
-    new = [name for name in columns if known and name not in known]
-    return _describe_new_columns(plugins, new), {COLUMNS_KEY: [*columns]}
+def check_planned_gaps(run: PlannedRun) -> None:
+    source = run.source
+    if isinstance(source, ReadsOffsets | ListsColumns):
+        gaps = source.gaps if isinstance(source, ReadsOffsets) else _compare_columns(run, source.planned_columns)
+        run.state.update(check_gaps(run.plugins.facts, gaps, run.notices.warn))
+
+
+def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
+    """Return the gaps that new columns leave, and add the columns to the source state."""
+    job = run.plugins.facts.job
+    known = job.notes.get(COLUMNS_KEY)
+    if job.since is None or known == [*columns]:
+        return []
+    run.state[COLUMNS_KEY] = [*columns]
+    return _describe_new_columns(run.plugins, [name for name in columns if known and name not in known])
 
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:

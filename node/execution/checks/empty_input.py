@@ -12,6 +12,7 @@ from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
+from node.execution.checks.subjects import FinishedRun
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.spec.effective import deletes_rows
@@ -44,16 +45,13 @@ def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCo
     )
 
 
-async def refuse_empty_result(plugins: JobPlugins, counts: JobCounts) -> None:
-    """Raise Permanent if publishing the run would replace rows by nothing. `counts`: those of the run or its stream."""
-    if counts.written or plugins.facts.job.letters:
-        return
-    reason = explain_empty_result(plugins.facts.spec, plugins.facts.registry, counts)
-    if not reason:
-        return
-    for index in range(len(plugins.facts.spec.sink)):
-        if await _would_lose_rows(plugins, index):
-            raise Permanent(reason, code=EMPTY_INPUT)
+async def refuse_empty_result(run: FinishedRun) -> None:
+    """Raise Permanent if publishing the run would replace rows by nothing."""
+    facts = run.plugins.facts
+    if not facts.job.letters and (reason := explain_empty_result(facts.spec, facts.registry, run.counts)):
+        for index in range(len(facts.spec.sink)):
+            if await _would_lose_rows(run.plugins, index):
+                raise Permanent(reason, code=EMPTY_INPUT)
 
 
 async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import ordering
 from collect_node.plugin.remedies import SetOption
+from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
 
 STATE_KEY = "\nrewind"
@@ -41,10 +42,14 @@ class Rewind(msgspec.Struct, frozen=True):
     dismissed: str = ""
 
 
+def check_planned_rewind(run: PlannedRun) -> None:
+    run.state.update(check_rewind(run.plugins.facts, run.source.highest_cursor, run.notices.warn))
+
+
 def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn if the source went back, and return what to add to its source state.
 
-    `plugins`: those of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
+    `facts`: those of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
     """
     last = msgspec.convert(facts.job.notes.get(STATE_KEY), Rewind | None)
     rewind = _find_rewind(facts.job.cursor, highest, last, facts.stream_name)

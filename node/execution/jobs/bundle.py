@@ -26,13 +26,15 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.checks.empty_input import replaces_rows
-from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_fields
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
+from node.execution.stages.assembly import list_stages
+from node.execution.stages.error_documents import ErrorDocumentStage
+from node.execution.stages.limits import QuotaStage
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability
 from plugins.records.json_batches import to_json_batch
@@ -40,10 +42,16 @@ from plugins.records.json_batches import to_json_batch
 _EMPTY_BATCH = Batch("", [], None, None)
 
 
-def can_skip_pipeline(facts: JobFacts) -> bool:
-    """Check whether a job of this shape can run without a pipeline."""
-    acknowledges = facts.registry.get_source(facts.source).acknowledges
-    return len(facts.spec.sink) == 1 and not facts.spec.transform and facts.replayable and not acknowledges
+def can_skip_pipeline(plugins: JobPlugins) -> bool:
+    """Check whether a job of this shape can run without a pipeline.
+
+    Two stages are no obstacle: a quota applies only after the first batch, and a member whose batch may be an error
+    message is not ordinary.
+    """
+    facts = plugins.facts
+    source = facts.registry.get_source(facts.source)
+    is_simple = len(facts.spec.sink) == 1 and source.replayable and not source.acknowledges
+    return is_simple and {*list_stages(plugins)} <= {QuotaStage, ErrorDocumentStage}
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):

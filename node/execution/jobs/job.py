@@ -40,12 +40,10 @@ from node.core.protocol.jobs import (
     Job,
     JobCounts,
     JobReport,
-    explain_missing_cursor,
-    explain_unusable_run,
     hash_position,
 )
-from node.execution.checks.empty_input import refuse_empty_result
-from node.execution.host.binding import suggest_name
+from node.execution.checks.checklist import check_finished_run
+from node.execution.checks.subjects import FinishedRun
 from node.execution.host.checkpoints import UNENCRYPTED_WARNING
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
@@ -346,19 +344,10 @@ class JobRun:
         if publish and not pipeline.published:
             await pipeline.close()
             progress = pipeline.progress
-            counts = pipeline.progress.counts
-            if error := explain_unusable_run(
-                counts.read, progress.records, counts.drops, min_records=self.job.min_records
-            ):
-                raise Permanent(error, code="nothing-usable")
-            if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
-                if self.job.since and progress.first_fields and self.job.since.field not in progress.first_fields:
-                    error += f"; {suggest_name(self.job.since.field, progress.first_fields)}"
-                raise Permanent(error, code="field")
             if self.control.stop_reason is StopReason.STOP:
                 return self._describe_early_stop()
             self.control.shielded = True  # do not stop half-way through publishing
-            await self._publish_run(("0",), msgspec.structs.replace(counts, written=progress.records))
+            await self._publish_run(("0",), msgspec.structs.replace(progress.counts, written=progress.records))
         return {"state": "done"}
 
     async def _agree_on_cursor(self) -> None:
@@ -372,7 +361,7 @@ class JobRun:
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
         counts = _add_job_counts(self.job, counts)
-        await refuse_empty_result(self.plugins, counts)
+        await check_finished_run(FinishedRun(self.plugins, counts, self._pipeline.progress if self._pipeline else None))
         await self._create_verified_sinks()
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
@@ -396,7 +385,7 @@ class JobRun:
             plugins = self.plugins.derive_plugins(routed)
             counts = _add_job_counts(job, JobCounts(written=job.records))
             with contextlib.suppress(Permanent, ShardsLost):
-                await refuse_empty_result(plugins, counts)
+                await check_finished_run(FinishedRun(plugins, counts))
                 sink = await plugins.create_sink(index)
                 try:
                     await verify_sink(plugins, index, verifiable := require_capability(sink, Verifiable))
@@ -469,7 +458,7 @@ class JobRun:
 
 def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
     """Add the records that the finished shards of a run have left out."""
-    return JobCounts(written=counts.written, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
+    return msgspec.structs.replace(counts, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
 
 
 def _summarize_run(facts: JobFacts, index: int, shards: Sequence[str], counts: JobCounts) -> RunSummary:

@@ -10,8 +10,6 @@ over would delete the history in its sinks.
 
 import contextlib
 import graphlib
-import re
-import zlib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -34,9 +32,10 @@ from collect_node.plugin import (
 from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
-from node.execution.checks.cursor_gaps import compare_columns
-from node.execution.checks.rewinds import check_gaps, check_rewind
+from node.execution.checks.checklist import BEFORE_RUN
+from node.execution.checks.plan_size import check_plan_size
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
+from node.execution.checks.subjects import PlannedRun
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
@@ -48,14 +47,10 @@ from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences, ListsColumns, ReadsOffsets, ReadsSmallStreams, References
+from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
 from plugins.options.decoding import find_nearest_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
-MAX_SHARDS = 120_000
-MAX_PLAN_BYTES = 24 << 20
-MAX_COMPRESSED_BYTES = 7 << 20
-"""Bytes. The plan and history of a larger run would not fit into a message between nodes."""
 PATIENT_ATTEMPTS = 2
 """Attempts at the plan in which a temporary error of one stream repeats it. After that the others run without it."""
 MAX_FAILURES_IN_A_ROW = 5
@@ -65,11 +60,9 @@ MIXED_FOLDER_WARNING = (
     "delete them once this run has succeeded"
 )
 GONE_REMEDY = "If it is gone for good, set skip = true for it"
-_SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 DescribeError = Callable[[BaseException, str], dict[str, Any]]
 """Returns the fields of the report on an error in a step."""
-"""Takes an error and the step that raised it. Returns its message without secrets, and whether it is temporary."""
 
 
 class PlanInterrupted(BaseException):
@@ -292,24 +285,15 @@ class RunPlanner:
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
-        if facts.spec.limit and len(shards) > 1:
-            message = f"--limit needs a source that can be read in one part, but this one has {len(shards):,}"
-            raise Permanent(f"{message}; select fewer rows with its own options", code="options")
         if any(shard.restarts for shard in shards) and not facts.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
-        check_shard_keys(shards)
-        check_plan_size(shards)
+        run = PlannedRun(
+            plugins=plugins, source=source, shards=shards, notices=self._plugins.notices, state={**source.source_state}
+        )
+        for check in BEFORE_RUN:
+            check(run)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        state = {
-            **source.source_state,
-            **check_rewind(facts, source.highest_cursor, self._plugins.notices.warn),
-        }
-        if isinstance(source, ReadsOffsets):
-            state |= check_gaps(facts, source.gaps, self._plugins.notices.warn)
-        elif isinstance(source, ListsColumns):
-            gaps, columns = compare_columns(plugins, source.planned_columns)
-            state |= columns | check_gaps(facts, gaps, self._plugins.notices.warn)
-        return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
+        return FixedPlan(tuple(shards), job.since, run.state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:
@@ -567,31 +551,3 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
         hint = f"; {suggest_name(section.field, fields)}" if fields else ""
         problem = f"no stream has the field {section.field!r}; correct it in [incremental]"
         raise Permanent(f"{Phrase('no-cursor', problem, {'name': section.field})}{hint}", code="field")
-
-
-def check_plan_size(plans: Sequence[ShardPlan]) -> None:
-    """Raise Permanent if the shards do not fit into a message."""
-    encoded = msgspec.msgpack.encode(plans, enc_hook=repr)
-    if (
-        len(plans) > MAX_SHARDS
-        or len(encoded) > MAX_PLAN_BYTES
-        or len(zlib.compress(encoded, 1)) > MAX_COMPRESSED_BYTES
-    ):
-        raise Permanent(
-            f"the plan of {len(plans):,} shards is too large: at most {MAX_SHARDS:,} shards and "
-            f"{MAX_PLAN_BYTES >> 20} MiB, or {MAX_COMPRESSED_BYTES >> 20} MiB when compressed; "
-            "lower limits.shards, choose a larger step, or divide the source among tasks",
-            code="plan",
-        )
-
-
-def check_shard_keys(plans: Sequence[ShardPlan]) -> None:
-    """Raise Permanent unless the keys that a source has given its shards are valid and unique."""
-    keys = [plan.key for plan in plans]
-    for key in keys:
-        if not _SHARD_KEY.fullmatch(key):
-            raise Permanent(
-                f"faulty plugin: {key!r} is not a valid shard key ([A-Za-z0-9._-], 1 to 64 characters)", code="plugin"
-            )
-    if len(set(keys)) != len(keys):
-        raise Permanent("faulty plugin: two shards have the same key", code="plugin")

@@ -80,7 +80,7 @@ class Pipeline:
     @property
     def step(self) -> str:
         """The plugin that is running, for error messages."""
-        return self._step or next(filter(None, (stage.name_step() for stage in self._stages)), self._sinks.step)
+        return self._step or next((step for stage in self._stages if (step := stage.name_step())), self._sinks.step)
 
     @property
     def published(self) -> bool:

@@ -312,7 +312,7 @@ class Runner:
         """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
             plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
-            simple = plugins.facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins.facts)
+            simple = plugins.facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins)
             if simple and (executor := self._choose_executor(plugins.facts, len(bundle.specs))) is not None:
                 return _BundleEntry(bundle, set(bundle.specs), plugins.facts.names, executor)
         return None

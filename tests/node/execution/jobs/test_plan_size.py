@@ -5,7 +5,7 @@ import random
 import pytest
 
 from collect_node.plugin import Permanent, ShardPlan
-from node.execution.jobs.planning import check_plan_size
+from node.execution.checks.plan_size import check_plan_size
 from node.transport.base import MAX_BULK_BYTES
 
 

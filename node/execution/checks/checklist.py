@@ -1,0 +1,33 @@
+"""Lists the checks in the order in which they run. A check raises Permanent to refuse a run, or adds a warning."""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from node.execution.checks import (
+    cursor_gaps,
+    empty_input,
+    missing_cursor,
+    plan_size,
+    rewinds,
+    sample_parts,
+    shard_keys,
+    unusable_run,
+)
+from node.execution.checks.subjects import FinishedRun, PlannedRun
+
+BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
+    sample_parts.check_sample_parts,
+    shard_keys.check_shard_keys,
+    lambda run: plan_size.check_plan_size(run.shards),
+    rewinds.check_planned_rewind,
+    cursor_gaps.check_planned_gaps,
+)
+BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
+    unusable_run.refuse_unusable_run,
+    missing_cursor.refuse_missing_cursor,
+    empty_input.refuse_empty_result,
+)
+
+
+async def check_finished_run(run: FinishedRun) -> None:
+    for check in BEFORE_PUBLICATION:
+        await check(run)

@@ -1,0 +1,10 @@
+"""A sample needs a single shard, because each shard counts only its own rows."""
+
+from collect_node.plugin import Permanent
+from node.execution.checks.subjects import PlannedRun
+
+
+def check_sample_parts(run: PlannedRun) -> None:
+    if run.plugins.facts.spec.limit and len(run.shards) > 1:
+        message = f"--limit needs a source that can be read in one part, but this one has {len(run.shards):,}"
+        raise Permanent(f"{message}; select fewer rows with its own options", code="options")

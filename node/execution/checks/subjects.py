@@ -1,0 +1,33 @@
+"""What the checks get to see."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import ShardPlan, Source
+from node.core.protocol.jobs import JobCounts
+from node.execution.host.notices import JobNotices
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.progress import ShardProgress
+
+
+class PlannedRun(msgspec.Struct, frozen=True, kw_only=True):
+    """A run, or one of its streams, that the source has just planned. No sink has been touched."""
+
+    plugins: JobPlugins
+    source: Source
+    shards: Sequence[ShardPlan]
+    notices: JobNotices
+    """Those of the whole run."""
+    state: dict[str, Any]
+    """The source state that the next run gets. A check may add to it."""
+
+
+class FinishedRun(msgspec.Struct, frozen=True):
+    """A run, or one of its streams, that has been read to its end."""
+
+    plugins: JobPlugins
+    counts: JobCounts
+    shard: ShardProgress | None = None
+    """Its only shard, if this job has run it. Otherwise `counts` has only the written, skipped and dead records."""

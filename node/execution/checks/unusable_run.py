@@ -1,0 +1,12 @@
+"""A run is not published if it has too few usable records. For a run with shard jobs, the steward checks that."""
+
+from collect_node.plugin import Permanent
+from node.core.protocol.jobs import explain_unusable_run
+from node.execution.checks.subjects import FinishedRun
+
+
+async def refuse_unusable_run(run: FinishedRun) -> None:
+    counts = run.counts
+    expected = run.plugins.facts.job.min_records
+    if run.shard and (error := explain_unusable_run(counts.read, counts.written, counts.drops, min_records=expected)):
+        raise Permanent(error, code="nothing-usable")
