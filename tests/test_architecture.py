@@ -217,6 +217,45 @@ def test_shared_sql_code_imports_no_dialect() -> None:
     assert not wrong, "\n".join(sorted(wrong))
 
 
+def test_the_layers_of_execution_import_only_earlier_ones() -> None:
+    layers = [f"node.execution.{name}" for name in ("host", "pipeline", "checks", "stages", "jobs", "workers")]
+    for module, others in build_import_graph().items():
+        if (folder := find_folder(module)) in layers:
+            assert not {*map(find_folder, others)} & {*layers[layers.index(folder) + 1 :]}, module
+
+
+def test_the_pipeline_names_no_feature() -> None:
+    """It cannot even see the task. A feature is a stage; see docs/internals/architecture.md."""
+    parts = {f"node.execution.pipeline.{name}" for name in ("source", "stage", "sinks", "progress")}
+    basics = {"collect_node.plugin", "node.core.protocol.jobs"}
+    basics |= {f"node.execution.host.{name}" for name in ("loop", "plugin_host", "records")}
+    assert build_import_graph()["node.execution.pipeline.pipeline"] <= parts | basics
+    words = set(re.findall("[a-z]+", (ROOT / "node/execution/pipeline/pipeline.py").read_text().lower()))
+    features = {"fact", "spec", "site", "buffer", "mask", "mirror", "quota", "replay", "filter", "sample", "transform"}
+    assert not {word.removesuffix("s") for word in words} & features
+
+
+def test_only_the_assembly_chooses_stages(product: SyntaxNodes) -> None:
+    classes = [node for _, node in product if isinstance(node, ast.ClassDef)]
+    stages = {node.name for node in classes if "Stage" in map(ast.unparse, node.bases)}
+    uses = {(node.id, path.name) for path, node in product if isinstance(node, ast.Name) and node.id in stages}
+    assert uses == {(stage, "assembly.py") for stage in stages} != set()
+
+
+def test_each_check_is_in_the_checklist() -> None:
+    graph = build_import_graph()
+    checks = {module for module in graph if module.startswith("node.execution.checks.")}
+    unlisted = {module.rpartition(".")[2] for module in checks - graph["node.execution.checks.checklist"]}
+    assert unlisted == {"checklist", "shared_names"}
+
+
+def test_no_class_of_execution_has_over_forty_public_methods() -> None:
+    for path in list_sources(ROOT / "node" / "execution"):
+        for class_def in (each for each in parse_source(path).body if isinstance(each, ast.ClassDef)):
+            names = [each.name for each in class_def.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)]
+            assert sum(not name.startswith("_") for name in names) <= 40, class_def.name
+
+
 def test_services_do_not_import_each_other() -> None:
     wrong = []
     for module, others in build_import_graph().items():

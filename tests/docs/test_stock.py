@@ -17,6 +17,8 @@ BLOCKS = {
     ("airflow-and-dbt.md", "sh orchestrator"): 3,  # the same tools and examples: make orchestrators
     ("airflow-and-dbt.md", "toml orchestrator"): 1,  # the step of orchestration.md
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
+    ("architecture.md", "diff"): 1,  # test_stage_example.py
+    ("architecture.md", "python"): 1,  # test_stage_example.py
     ("client.md", "python"): 3,  # test_client.py
     ("connections.md", "sh connections"): 6,  # test_connections.py
     ("connections.md", "toml connections"): 1,  # test_connections.py
