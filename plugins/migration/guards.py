@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from plugins.migration.record import RECORD_TABLE, RecordTable, is_postgresql
 from plugins.migration.suspension import locate_loaded_table
 from plugins.postgresql.dialect import APPLICATION_NAME
-from plugins.sql.database import PLACEHOLDER
+from plugins.sql.database import PLACEHOLDER, split_tables
 from plugins.structure.plan import TablePair
 
 _GUARD = f"{RECORD_TABLE}_guard"
@@ -43,8 +43,9 @@ async def install_guards(records: RecordTable, tables: Sequence[TablePair]) -> N
         END $guard$;
         REVOKE ALL ON FUNCTION {function}() FROM PUBLIC""")
     quoted = [db.quote_table(*locate_loaded_table(db, table)) for table in tables]
-    for (statement,) in await db.fetch_rows(_CREATE_TRIGGERS, function, [table.source for table in tables], quoted):
-        await db.execute(statement)
+    rows = await db.fetch_rows(_CREATE_TRIGGERS, function, [table.source for table in tables], quoted)
+    for statements in split_tables([statement for (statement,) in rows]):
+        await db.execute("; ".join(statements))
 
 
 async def take_foreign_writes(records: RecordTable) -> set[str]:

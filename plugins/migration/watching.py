@@ -19,7 +19,8 @@ from collect_node.plugin.values import to_json_value
 from plugins.changes.log import CatalogChange, Change, Commit, LogSource
 from plugins.migration.record import is_postgresql
 from plugins.mysql.position import BinlogPosition
-from plugins.sql.database import Database, TableName
+from plugins.sql.database import Database, TableName, group_rows
+from plugins.sql.reading.small_tables import describe_tables
 
 MAX_KEYS = 200_000
 """A table with more changed rows is compared whole. A key takes about 400 bytes of memory."""
@@ -211,9 +212,14 @@ class ChecksumWatch:
         db = self._db
         before = self.checksums
         self.checksums = {}
+        known = {
+            (schema, name): table
+            for schema, names in group_rows(self._tables.values()).items()
+            for name, table in (await describe_tables(db, schema, [name for (name,) in names])).items()
+        }
         for label, place in self._tables.items():
             self.checksums[label] = ""
-            if described := await db.catalog.describe_table(*place):
+            if described := known.get(place) or await db.catalog.describe_table(*place):
                 self.checksums[label] = await db.reader.digest_table(
                     db.quote_table(*place), [*described.columns.values()]
                 )

@@ -13,7 +13,7 @@ A connection returns to the pool only if it is open, outside of a transaction, a
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import NamedTuple
 
 from plugins.sql.database import Database, build_lock_wait_error
@@ -119,3 +119,8 @@ class ConnectionPool:
         task = asyncio.get_running_loop().create_task(connection.db.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
+
+
+async def close_pools(shared: Mapping[Hashable, object]) -> None:
+    """Close the idle connections of all pools in a `PluginContext.shared`."""
+    await asyncio.gather(*(pool.close() for pool in shared.values() if isinstance(pool, ConnectionPool)))

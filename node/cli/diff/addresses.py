@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,7 @@ from node.services.tasks.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
 from plugins.registry import Registry
+from plugins.sql.pool import close_pools
 from state.facts import StreamState
 
 DIFF_WORDING = ARGUMENT_WORDING | {
@@ -118,12 +119,17 @@ async def open_companion(
                 raise build_refusal(501, "not-known-here", "it needs a node")
             return task
 
+        pools: dict[Hashable, Any] = {}
+
         def build_plugins(shard: ShardPlan | None) -> JobPlugins:
             key = JobKey("diff", "diff", "shard", shard.key) if shard else JobKey("diff", "diff", "plan")
-            host = dataclasses.replace(plugins.process_host, ask=answer_call)
+            host = dataclasses.replace(plugins.process_host, ask=answer_call, shared=pools)
             return JobPlugins(replace(companion, key=key, plan=shard), host, plugins.credentials.used)
 
-        yield build_plugins
+        try:
+            yield build_plugins
+        finally:
+            await close_pools(pools)
 
 
 async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Collection
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Permanent
+from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
 from node.cli.diff.addresses import open_companion
@@ -174,7 +174,8 @@ class Migrator:
         self._display.begin_step("Comparing all rows")
         job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
-        comparer = TableComparer(self._endpoints, build_plugins(None), self._plan.tables, self._display.count_rows)
+        plugins = build_plugins(ShardPlan(key="0"))  # a plan would ask for each table whether the databases differ
+        comparer = TableComparer(self._endpoints, plugins, self._plan.tables, self._display.count_rows)
         await self._take_sink_writes()
         await self._source_checksums.take_changed_tables()
         problems = await compare_changes(comparer, ChangedRows(tables={*self._unfollowed}))

@@ -16,7 +16,7 @@ from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.database import PLACEHOLDER, Database, split_tables
 from plugins.sql.server import ServerDatabase
 from plugins.sql.writing.sink import is_table_name
 from plugins.sql.writing.writer import is_column_name
@@ -182,10 +182,12 @@ async def require_same_structure(db: Database, record: MigrationRecord) -> None:
 
 async def list_replaced_rows(sink: Database, record: MigrationRecord) -> list[Loss]:
     """Say which rows of the application's own tables the load would replace."""
-    counts = {}
-    for table in record.plan.tables if record.plan.route == "prepared" else ():
-        quoted = sink.quote_table(*locate_sink_table(sink, table))
-        [[counts[table.sink]]] = await sink.fetch_rows(f"SELECT count(*) FROM {quoted}")  # noqa: S608 -- quoted
+    prepared = record.plan.tables if record.plan.route == "prepared" else ()
+    quoted = {table.sink: sink.quote_table(*locate_sink_table(sink, table)) for table in prepared}
+    counts = dict[str, int]()
+    for names in split_tables([*quoted]):
+        [row] = await sink.fetch_rows("SELECT " + ", ".join(f"(SELECT count(*) FROM {quoted[name]})" for name in names))  # noqa: S608 -- quoted
+        counts |= zip(names, row, strict=True)
     tables = tuple(name for name, count in counts.items() if count)
     effect = "the migration would replace the rows that the sink has"
     return [Loss(effect=effect, tables=tables, rows=sum(counts.values()))] if tables else []

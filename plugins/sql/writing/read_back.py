@@ -108,9 +108,9 @@ class TableCopy(SinkPart):
     async def read_rows(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         from plugins.sql.arrow_pages import build_table
 
-        if await self.schemas.describe_table(self.name) is None:
+        if (described := await self.schemas.describe_table(self.name)) is None:
             return
-        table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
+        table = relation.build_relation(self.db, (self.schemas.schema, self.name), described, (), children=True)
         table = table.read_exactly(self.db, Schema(), self.schemas.context.count_changed_values, typed=True)
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)

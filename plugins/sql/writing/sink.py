@@ -481,7 +481,8 @@ class SqlSink(
         async with self._open_copy(copy) as table:
             if table is None:
                 return msgspec.structs.replace(stored, repair_obstacle="its database does not exist; run the task")
-            return await table.describe_copy(stored)
+            async with table.db.combine_statements():
+                return await table.describe_copy(stored)
 
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         async with self._open_copy(copy) as table:
