@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plurals import format_count
 from collect_node.schema.losses import Loss
-from collect_node.schema.sites import Site, SiteSummary, SiteTask
+from collect_node.schema.sites import Site, SiteTask
+from collect_node.schema.tasks import SiteSummary
 
 PROBLEM_RULES = {
     "offline": "site_offline",

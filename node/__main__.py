@@ -67,7 +67,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     from node.security.join_tokens import BadToken
     from node.security.keys import BadKey
     from node.security.roster import BadRoster
-    from node.services.site_uplink.startup import prepare_site
+    from node.sites.uplink.startup import prepare_site
     from node.transport.base import CannotBind
     from node.transport.gate import InsecureLibzmq
     from state.storage.log import LogDamaged, UnreadableStorage

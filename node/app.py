@@ -43,7 +43,7 @@ from node.security.keyring import KeyRing
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
-from node.services.site_uplink.startup import build_policy, is_site
+from node.sites.uplink.startup import build_policy, is_site
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane

@@ -27,7 +27,6 @@ import msgspec
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from collect_node.schema.sites import Site
 from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.problems import build_refusal
 
@@ -235,33 +234,3 @@ class ListLaggingTasks(Call[list[TaskLag]], name="behind"):
     """Cluster -> alerts: list the tasks of this node that are furthest behind. `tenant`: None for all tenants."""
 
     tenant: str | None
-
-
-class ListSites(Call[list[Site]], name="sites"):
-    """Tasks, alerts and metrics -> sites: describe the sites of a tenant, or of all.
-
-    `tasks`: only the sites that run one of the tasks with these ids. `once`: all nodes but one list no site.
-    """
-
-    tenant: str | None = None
-    tasks: list[str] | None = None
-    once: bool = False
-
-
-class CountSites(Call[int], name="site-count"):
-    """Cluster -> sites: count the sites of a tenant, or of all."""
-
-    tenant: str | None
-
-
-class ListSiteProblems(Call[list[AlertGroup]], name="site-problems"):
-    """Cluster -> sites: list what is wrong with the tasks that run at sites."""
-
-    tenant: str | None
-
-
-class CheckSiteRunsTask(Call[None], name="site-runs-task"):
-    """Tasks -> sites: refuse with 404 unless the task with this id is assigned to this site."""
-
-    site: str
-    task: str

@@ -16,7 +16,7 @@ from node.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key
-from node.services.site_uplink import startup
+from node.sites.uplink import startup
 
 
 def find_startup_problems(config: Config, join: str | None) -> list[str]:

@@ -28,6 +28,8 @@ from collect_node.plugin.changes import Alteration
 from collect_node.plugin.data import SinkContent
 from plugins.tables.definitions import Definitions
 
+BUFFER_SINK = "site:buffer"
+"""The name of the sink that `BuffersRecords`; see `plugins.site_buffer`."""
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 
 
@@ -40,6 +42,17 @@ def require_capability(plugin: object, capability: Callable[..., CapabilityT]) -
         remedy = "install the same version of the plugin on all nodes"
         raise Permanent(f"it lacks the capability {capability.__name__} on this node; {remedy}", code="plugin")
     return cast("CapabilityT", plugin)
+
+
+class BuffersRecords(Capability):
+    """A sink that commits into a buffer, from which its node delivers the records later."""
+
+    stopped_tables: Sequence[str] = ()
+    """The tables whose changes the destination leaves out, as of the last commit."""
+
+    @abstractmethod
+    async def list_lost_shards(self, reported: Mapping[str, int]) -> list[str]:
+        """List the shards that are not at the position that they have reported. `reported`: see `hash_position`."""
 
 
 class RunsSql(Capability):

@@ -10,6 +10,7 @@ reports the other as broken.
 
 import functools
 import importlib.metadata
+import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol, cast
@@ -20,9 +21,9 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
+from plugins.capabilities import BUFFER_SINK
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
 from plugins.options.decoding import build_schema, find_nearest_name
-from plugins.site_buffer import BUFFER_SINK, SiteBufferSink
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
@@ -128,7 +129,8 @@ class Registry:
     def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
         """Return the plugin class, or None if there is no working plugin of this name."""
         if (entry := self._entries.get((kind, name))) is None:
-            return SiteBufferSink if (kind, name) == ("sink", BUFFER_SINK) else None
+            is_buffer = (kind, name) == ("sink", BUFFER_SINK)
+            return pkgutil.resolve_name("plugins.site_buffer:SiteBufferSink") if is_buffer else None
         return entry.loaded or _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:

@@ -1,14 +1,11 @@
 """Stands for a sink of the main mesh in the task of a site.
 
 How a run is planned depends on what its sink can do, and a site may not even have that plugin. So the options of the
-stand-in carry its `SinkTraits`. No package registers it. The records go to `node.remote.buffer_sink`, which takes them
-only from the tasks that the main mesh has assigned.
+stand-in carry its `SinkTraits`. No package registers it. The records go to `node.sites.jobs.buffer_sink`, which
+takes them only from the tasks that the main mesh has assigned.
 """
 
 from collect_node.plugin import PluginOptions, Sink, SinkTraits
-
-BUFFER_SINK = "site:buffer"
-"""The name of the stand-in."""
 
 
 class SiteBufferOptions(PluginOptions, kw_only=True):

@@ -19,6 +19,7 @@ from collect_node.plugin.remedies import TASK_WORDING
 from node.cli.copy.messages import STREAM_WORDING
 from node.cli.diff.addresses import DIFF_WORDING
 from node.cli.migrate.session import MIGRATION_WORDING
+from node.extensions import list_extensions, load_extension
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
 
@@ -35,10 +36,11 @@ IMPURE_MODULES = {
 ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
+    "node.extensions",
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.transport", "node.membership",
     "node.core",
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
-    "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
+    "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip
 """A room may import what stands before it, never what stands after it."""
 
@@ -267,6 +269,20 @@ def test_services_do_not_import_each_other() -> None:
                 if is_below(other, ("node.services",)) and not is_below(other, (own,))
             ]
     assert not wrong, "\n".join(sorted(wrong))
+
+
+def test_other_services_only_call_the_services_of_sites() -> None:
+    services = ("node.sites.main", "node.sites.uplink")
+    for module, others in build_import_graph().items():
+        if is_below(module, ("node.services", *services)) and module != "node.services.catalog":
+            assert {*map(find_folder, others)} & {*services} <= {find_folder(module)}, module
+
+
+def test_each_extension_loads_and_is_used(product: SyntaxNodes) -> None:
+    names = [node.args[0] for _, node in product if is_call(node, "load_extension")]
+    used = {name.value for name in names if isinstance(name, ast.Constant)}
+    assert used == {name for name in list_extensions() if not name.startswith("job:")}
+    assert all(map(load_extension, list_extensions()))
 
 
 def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import SinkTraits
+from collect_node.schema.tasks import SiteSummary as SiteSummary  # noqa: PLC0414 -- version 3.0 had it here
 
 SiteState = Literal["invited", "online", "offline", "revoked"]
 
@@ -255,22 +256,6 @@ class SiteProblem(msgspec.Struct, kw_only=True):
     status: str
     text: str
     task: str | None = None
-
-
-class SiteSummary(msgspec.Struct, kw_only=True):
-    """The sites of a task, taken together.
-
-    - `statuses`: the number of sites with each status, the most serious first.
-    - `data_age`: the highest of all sites. The other figures are sums.
-    """
-
-    count: int = 0
-    statuses: dict[str, int] = {}
-    backlog_records: int = 0
-    backlog_bytes: int = 0
-    data_age: float | None = None
-    delivered_records: int = 0
-    dead_letters: int = 0
 
 
 class Site(msgspec.Struct, kw_only=True):

@@ -8,7 +8,6 @@ from msgspec import Meta
 
 from collect_node.plugin.faults import Fault
 from collect_node.schema.losses import Loss
-from collect_node.schema.sites import SiteSummary
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
@@ -214,6 +213,22 @@ class LostEdit(msgspec.Struct, kw_only=True):
     part: str
     value: Any
     reason: str
+
+
+class SiteSummary(msgspec.Struct, kw_only=True):
+    """The sites of a task, taken together.
+
+    - `statuses`: the number of sites with each status, the most serious first.
+    - `data_age`: the highest of all sites. The other figures are sums.
+    """
+
+    count: int = 0
+    statuses: dict[str, int] = {}
+    backlog_records: int = 0
+    backlog_bytes: int = 0
+    data_age: float | None = None
+    delivered_records: int = 0
+    dead_letters: int = 0
 
 
 class Task(msgspec.Struct, kw_only=True):

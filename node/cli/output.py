@@ -12,7 +12,6 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.cli.failures import format_json, sanitize_text
 
 T = TypeVar("T")
@@ -28,8 +27,8 @@ COLOURS = {
     "late": 33,
     "alive": 32,
     "online": 32,
-    **dict.fromkeys(PROBLEM_RULES, 33),
-    **dict.fromkeys(CRITICAL, 31),
+    **dict.fromkeys(("offline", "not delivering", "buffer nearly full", "dead letters", "warning"), 33),
+    **dict.fromkeys(("buffer full", "blocked", "refused", "failing"), 31),
     "partial": 33,
     "suspect": 33,
     "paused": 35,

@@ -29,7 +29,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
 
     `is_full`: the next call must have no data. `error`, `code`, `fault`, `retryable`: of a job that `has_ended`.
     `is_paused`: the node of the session is paused, drained or stopping, so the caller should continue on another.
-    `sealed_error`: for a site, which may not read the error; see `node.services.sites.sealed_errors`.
+    `sealed_error`: for a site, which may not read the error; see `node.sites.main.sealed_errors`.
     """
 
     data: bytes = b""

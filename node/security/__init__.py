@@ -7,7 +7,6 @@
     shared_records  small records that every member holds
     join_tokens     join tokens as text, and the records that members keep of one-time tokens
     access_tokens   the same for the tokens of API clients
-    site_tokens     the token with which a site joins, and its later credential
     secret_catalog  the newest version of each secret and connection, and which nodes may store it
     revisions       the settings of the mesh, as shared records
 

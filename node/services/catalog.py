@@ -20,13 +20,13 @@ from node.services.retention.service import RetentionService
 from node.services.secrets.service import SecretService
 from node.services.settings.service import SettingService
 from node.services.sink_sessions import SessionService
-from node.services.site_uplink.service import UpstreamService
-from node.services.sites.service import SiteService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
 from node.services.verify.verifier import VerifyService
 from node.services.warming import WarmingService
+from node.sites.main.service import SiteService
+from node.sites.uplink.service import UpstreamService
 
 SERVICES: tuple[type[Service], ...] = (
     TaskService,

@@ -24,14 +24,12 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     functions    decides which Python functions a task may run
     connections  checks a named connection, and decides what a task may do with it
     connector_config  checks the `config` of a connector against its JSON Schema
-    sites        checks what is special about a task with `sites`
     companions   defines the hidden task that compares a source with its sinks
     endpoints    describes in a few words where a task reads and writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates
     toml         reads a task in TOML
     credentials  finds credentials that a task holds as plain text
-    assignments    what a site accepts of the tasks of its main mesh
     tenant_grants  the folders and secrets that an isolated tenant may use
 
 May import `plugins`, `state`, `collect_node.schema` and `node.problems`.

@@ -40,6 +40,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from collect_node.schema.tasks import ProblemItem
+from node.extensions import load_extension
 from node.problems import MAX_ERRORS
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
 from node.spec.credentials import (
@@ -56,14 +57,13 @@ from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
-from node.spec.sites import check_site_queue, check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
 from node.spec.stream_rules import check_streams
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
+from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
-from plugins.site_buffer import BUFFER_SINK
 
 S = TypeVar("S", bound=msgspec.Struct)
 T = TypeVar("T")
@@ -171,7 +171,7 @@ class SpecChecker:
 
     `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
     `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
-    `assigned`: the tasks come from the main mesh of this site; see `node.spec.assignments`.
+    `assigned`: the tasks come from the main mesh of this site; see `node.sites.uplink.assignments`.
     """
 
     def __init__(
@@ -337,7 +337,7 @@ class SpecChecker:
         self._check_url_credentials(spec, problems)
         _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
         if spec.sites is not None:
-            check_site_rules(spec, problems)
+            load_extension("sites:check-task")(spec, problems)
         self._check_plugins(spec, problems, single=single)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
@@ -382,9 +382,7 @@ class SpecChecker:
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
             if spec.sites is not None and not problems.has_error_at(pointer):
-                check_site_sink(plugins.registry.get_sink_traits(table), table, pointer, problems)
-                if not wrong:
-                    check_site_queue(spec, source, table, pointer, problems)
+                load_extension("sites:check-sink")(spec, source, table, plugins, pointer=pointer, problems=problems)
             elif not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
                 problems.add(
                     f"{pointer}/path",
@@ -420,7 +418,8 @@ def _check_source(
         elsewhere = placed or bool(spec.after)  # an upstream task may create its files
         source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
     else:
-        source, sample = check_site_source(spec.source, describe_plugin_usage(spec), plugins, problems)
+        check_source = load_extension("sites:check-source")
+        source, sample = check_source(spec.source, describe_plugin_usage(spec), plugins, problems)
         if source is None:
             return None, spec
         spec = msgspec.structs.replace(spec, source=sample)

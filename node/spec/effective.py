@@ -9,8 +9,8 @@ import msgspec
 
 from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
+from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import build_converter
-from plugins.site_buffer import BUFFER_SINK
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 

@@ -23,10 +23,9 @@ from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, T
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
-from plugins.capabilities import ReadsOffsets
+from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
-from plugins.site_buffer import BUFFER_SINK
 from plugins.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
 from state.facts import SinkSettings, StreamPlan
 

@@ -3,7 +3,7 @@
 import pytest
 
 from node.backup import objects
-from node.security.site_tokens import SiteToken, parse_site_token
+from node.sites.protocol.site_tokens import SiteToken, parse_site_token
 
 
 def test_an_older_backup_is_refused() -> None:

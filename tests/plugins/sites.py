@@ -30,7 +30,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
-from node.remote.site_rules import select_site_rows
+from node.sites.jobs.rules import select_site_rows
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.diff.comparison import compare_batches
 from plugins.diff.repair import repair_rows

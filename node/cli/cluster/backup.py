@@ -249,7 +249,7 @@ def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
 def _keep_revocations(replay: "BackupReplay", latest: "BackupReplay") -> None:
     """Bring the access tokens and sites of `replay` to their latest state. Those that were added later stay out."""
     from node.security.access_tokens import AccessTokens
-    from node.services.sites.records import SiteRecords
+    from node.sites.main.records import SiteRecords
 
     for kind in (AccessTokens, SiteRecords):
         replay.update_records(kind, latest)

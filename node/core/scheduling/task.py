@@ -25,7 +25,7 @@ from node.spec.effective import EffectiveSpec, get_placement, get_program_name, 
 from node.spec.functions import list_function_offers
 from node.spec.schedule import compute_start_delay, find_next_instant, format_instant_after, format_run_instant
 from node.spec.streams import list_all_transforms
-from plugins.site_buffer import BUFFER_SINK
+from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup

@@ -39,9 +39,9 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from node.spec.fields import list_needed_fields
+from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import find_nearest_name
 from plugins.registry import PluginRegistry
-from plugins.site_buffer import BUFFER_SINK
 from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
 from state.facts import WHOLE_RECORD, BoundNames, Fields
 

@@ -12,8 +12,8 @@ from collect_node.plugin.changes import ChangeContext, TableRules
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
+from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
-from plugins.site_buffer import BUFFER_SINK
 
 FILE_COMMIT_SECONDS = 5.0
 """The time between two commits of a history in files. Each writes a file for each table that has changed."""

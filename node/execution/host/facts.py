@@ -1,6 +1,7 @@
 """What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -17,11 +18,28 @@ from node.spec.effective import deletes_rows
 from node.spec.masks import hides_values
 from node.spec.streams import has_placeholder, list_all_transforms, merge_stream_rules, narrow_spec, trace_cursor_field
 from node.spec.tenant_grants import UPSTREAM
+from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
-from plugins.site_buffer import BUFFER_SINK
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
+
+
+class UsedKey(msgspec.Struct, frozen=True, array_like=True):
+    """The mask key with which the rows of a table were hashed. See `KeyBinding` for the fields."""
+
+    table: str
+    secret: str
+    reset: int
+    check_value: str
+
+
+@dataclass
+class BufferFacts:
+    """What a job has learned from `OpenedShard`. It adds to `mask_keys`, by table and secret; a commit stores them."""
+
+    is_reload: bool = False
+    mask_keys: dict[tuple[str, str], UsedKey] = field(default_factory=dict)
 
 
 class JobFacts(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,7 +16,6 @@ from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.problems import Refused
-from node.remote.buffer_calls import BUFFER_CALLS
 from node.remote.session_calls import SESSION_CALLS
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
@@ -208,7 +207,7 @@ class ReadComparedTask(Call[ComparedTask], name="diff.task"):
 
 PLUGIN_CALLS = {
     value.wire_name: value
-    for value in (*vars().values(), *BUFFER_CALLS, *SESSION_CALLS)
+    for value in (*vars().values(), *SESSION_CALLS)
     if isinstance(value, type) and issubclass(value, Call) and value.wire_name
 }
 """All calls above and those of remote sinks, by their wire names."""

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -36,15 +36,15 @@ from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
-from node.execution.host.facts import JobFacts, read_job_facts
+from node.execution.host.facts import BufferFacts, JobFacts, read_job_facts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import CheckRunReading, PluginSettings, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
 from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
+from node.extensions import load_extension
 from node.problems import Refused
-from node.remote.buffer_sink import BufferFacts, BufferSink
 from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
@@ -191,8 +191,7 @@ class JobPlugins:
             )
         table = self.facts.spec.sink[index]
         if self.facts.writes_to_buffer:
-            keeps_rows = self.facts.keeps_deleted_rows(index)
-            return BufferSink(self.facts.job, self._host.ask, table, facts=self.buffer_facts, keeps_rows=keeps_rows)
+            return cast("Sink", load_extension("buffer:sink")(self))
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.facts.source == "sql" or self.facts.captures_changes):
             await self._refuse_own_tables(table)

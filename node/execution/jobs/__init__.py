@@ -10,12 +10,8 @@
     diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair
-    diff_site          represents a site's task and source in a comparison that runs in the main mesh
-    source_server      at a site, reads the source for such a comparison
     steps              runs SQL and programs after a run was published
-    site_mirrors       counts the rows of a site in the mirrors that the receiver writes
     sink_server        runs a sink for a job on another node
-    receiver           writes what a site delivers to the real sink
     probe              tests a connection
     source_tables      lists the tables from which a task can choose
     repair_risk        decides whether a repair could destroy data

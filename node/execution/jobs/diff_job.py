@@ -25,9 +25,9 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_record
 from node.execution.jobs.diff_recheck import RowChecker, count_kinds, identify_row
 from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_site import SiteRows, SiteSubject
 from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.repair_risk import find_repair_loss, require_current_state
+from node.extensions import load_extension
 from node.spec import streams
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable, format_part, parse_part
 from plugins.diff import results
@@ -106,7 +106,7 @@ class DiffJob:
         if not site:
             yield subject
             return
-        async with contextlib.aclosing(SiteSubject(subject, site)) as remote:
+        async with contextlib.aclosing(load_extension("sites:diff-subject")(subject, site)) as remote:
             await remote.connect()
             yield remote
 
@@ -116,10 +116,8 @@ class DiffJob:
         if self._job.plan is not None or not subject.build_plugins().facts.captures_changes:
             await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
-            if isinstance(subject, SiteSubject):
-                self._rows = SiteRows(subject, name, self._count_rows)
-            else:
-                self._rows = StreamRows(subject, name, index, self._count_rows)
+            rows_class: type[StreamRows] = load_extension("sites:diff-rows") if subject.site else StreamRows
+            self._rows = rows_class(subject, name, index, self._count_rows)
             await self._rows.open(stack)
             yield self._rows
 

@@ -29,6 +29,7 @@ CLOCK_MARGIN = 0.5
 class Subject:
     """The compared task. `task`: its state as it was last read. `stream`: the only stream of interest, if any."""
 
+    site = ""
     task: ComparedTask
 
     def __init__(self, companion: JobPlugins, stream: str | None = None) -> None:

@@ -4,9 +4,9 @@ Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publ
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
-they lack. "receive" stores what a site delivers, "serve" runs a sink for a job on another node, and "serve-source"
-reads the source of a site for a comparison. "backlog" counts the unread records of a log of messages. These belong to
-no run; see `job_calls`.
+they lack. "serve" runs a sink for a job on another node, and "backlog" counts the unread records of a log of messages.
+These belong to no run; see `job_calls`. A feature adds a kind as the extension `job:KIND`: a class that takes the
+plugins and the control, names its `step` for errors, and returns its last state from `run`.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -62,14 +62,12 @@ from node.execution.jobs.trial import read_short_sample
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
 from node.execution.stages.assembly import build_pipeline
-from node.remote.buffer_calls import ReportLogGap
-from node.remote.buffer_sink import BufferSink
+from node.extensions import list_extensions, load_extension
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
-from plugins.capabilities import HasReferences, require_capability
+from plugins.capabilities import BUFFER_SINK, BuffersRecords, HasReferences, require_capability
 from plugins.network.endpoint_errors import EndpointUnavailable
 from plugins.registry import format_plugin_error
-from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_schema_changes
 
 MAX_MESSAGE_LENGTH = 1000
@@ -152,9 +150,7 @@ class JobRun:
             self._pipeline.on_tick(now)
 
     async def _dispatch_job(self) -> dict[str, Any]:
-        if self.job.key.kind == "serve-source":
-            return await self._serve_source()
-        if is_companion(self.plugins.facts.spec):
+        if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
@@ -192,18 +188,16 @@ class JobRun:
             case "backlog":
                 self._step = f"source {self.plugins.facts.source}"
                 return _describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
-            case "receive":
-                from node.execution.jobs.receiver import DeliveryReceiver
-
-                self._step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
-                await DeliveryReceiver(self.plugins, self.control).receive_deliveries()
-                return {"state": "done"}
             case "serve":
                 return await self._serve_sink()
             case "erase":
                 return _describe_result(await self._erase_records(EraseJob.from_job(self.job)))
             case "release" | "measure" | "log-retention":
                 return _describe_result(await self._handle_slot())
+            case kind if f"job:{kind}" in list_extensions():
+                job = load_extension(f"job:{kind}")(self.plugins, self.control)
+                self._step = job.step
+                return {"state": await job.run()}
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
@@ -226,12 +220,6 @@ class JobRun:
             return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
         finally:
             self._step = job.step
-
-    async def _serve_source(self) -> dict[str, Any]:
-        from node.execution.jobs.source_server import SourceServer
-
-        await SourceServer(self.plugins, self.control).serve_requests()
-        return {"state": "stopped" if self.control.stop_reason else "done"}
 
     async def _serve_sink(self) -> dict[str, Any]:
         from node.execution.jobs.sink_server import SinkServer
@@ -337,7 +325,8 @@ class JobRun:
             await pipeline.run()
         except LogAhead:
             if self.plugins.facts.writes_to_buffer and self._host.ask is not None:
-                await self._host.ask(ReportLogGap(self.plugins.facts.spec.sink[0]["task"], self.job.generation))
+                report = load_extension("buffer:log-gap")
+                await self._host.ask(report(self.plugins.facts.spec.sink[0]["task"], self.job.generation))
             raise
         if not pipeline.done:
             return self._describe_early_stop()
@@ -410,7 +399,7 @@ class JobRun:
             if isinstance(sink, Verifiable):
                 await verify_sink(self.plugins, index, sink)
                 await require_shards(self.plugins.facts, self.plugins.notices, index, sink, self._digest_positions())
-            elif isinstance(sink, BufferSink):
+            elif isinstance(sink, BuffersRecords):
                 if not (reported := self._digest_positions()):  # without shards, nothing has begun the run
                     await sink.open(self.plugins.facts.build_sink_context(index, shard="0"))
                 elif lost := await sink.list_lost_shards(reported):

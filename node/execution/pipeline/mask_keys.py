@@ -24,9 +24,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
 from collect_node.plugin.faults import FULL_REFRESH
-from node.execution.host.facts import JobFacts
+from node.execution.host.facts import JobFacts, UsedKey
 from node.execution.host.plugins import JobPlugins
-from node.remote.buffer_calls import UsedKey
 from node.spec.masks import get_mask_secret, list_mask_secrets
 from node.spec.streams import find_last_reset, list_all_transforms
 from plugins.changes.stops import MASK_KEY_CODE

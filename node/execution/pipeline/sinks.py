@@ -37,8 +37,13 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
-from node.remote.buffer_sink import BufferSink
-from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, CommitsAndPublishes, require_capability
+from plugins.capabilities import (
+    AcceptsEncodedRows,
+    AcceptsStructs,
+    BuffersRecords,
+    CommitsAndPublishes,
+    require_capability,
+)
 from plugins.records.json_batches import to_json_batch
 
 
@@ -323,7 +328,10 @@ class ShardSinks:
     def list_stopped_tables(self) -> list[str]:
         """List the tables whose changes the main mesh leaves out, as of the last commit of a site."""
         return [
-            name for sink in self._sinks if isinstance(sink.plugin, BufferSink) for name in sink.plugin.stopped_tables
+            name
+            for sink in self._sinks
+            if isinstance(sink.plugin, BuffersRecords)
+            for name in sink.plugin.stopped_tables
         ]
 
     @property

@@ -9,11 +9,11 @@ from collect_node.plugin import (
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.mask_keys import bind_solo_keys
-from node.execution.pipeline.reserved_names import free_site_field
 from node.execution.pipeline.sink_check import read_hashed_history
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import ShardTransforms
 from node.execution.stages.filtered_rows import FilteredRows, follow_filtered_rows
+from node.extensions import load_extension
 
 
 class TransformStage(Stage):
@@ -65,6 +65,6 @@ class TransformStage(Stage):
         unique_keys = self.source.plugin.unique_keys if self.source.plugin else ()
         result, removal = await filtered.find_removals(batch, result, rejected, unique_keys)
         if removal is not None and self.plugins.facts.writes_to_buffer:
-            removal = free_site_field(removal, self.plugins)
+            removal = load_extension("buffer:fields")(removal, self.plugins)
         await self.sinks.remove_rows(filtered.indexes, removal)
         return result

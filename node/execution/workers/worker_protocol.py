@@ -22,6 +22,7 @@ from node.execution.host.plugin_calls import PLUGIN_CALLS
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.jobs.bundle import BundleProgress
+from node.extensions import load_extension
 from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
@@ -109,7 +110,7 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: its fields. Answered by WorkerReply."""
+    """A plugin calls its node. `name`: its wire name. `arguments`: its fields. Answered by WorkerReply."""
 
     number: int
     name: str
@@ -199,9 +200,10 @@ class WorkerCalls:
 async def answer_call(request: WorkerCall, ask: Ask | None) -> WorkerReply:
     """Answer one call of a worker, at the node's end."""
     try:
-        if ask is None or request.name not in PLUGIN_CALLS:
+        call_type = PLUGIN_CALLS.get(request.name) or load_extension("buffer:calls").get(request.name)
+        if ask is None or call_type is None:
             raise build_refusal(501, "not-known-here", f"this node offers no {request.name}")
-        value = await ask(decode_call(PLUGIN_CALLS[request.name], request.arguments))
+        value = await ask(decode_call(call_type, request.arguments))
     except Refused as refused:
         return WorkerReply(request.number, False, refused.to_wire())
     return WorkerReply(request.number, True, value)

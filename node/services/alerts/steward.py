@@ -12,7 +12,7 @@ from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSet
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from node.api.route import get, post
-from node.calls import Call, ListConcerns, ListSites, handles
+from node.calls import Call, ListConcerns, handles
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.problems import Refused, build_not_found
@@ -25,6 +25,7 @@ from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RES
 from node.services.alerts.sites import find_site_symptoms
 from node.services.alerts.store import AlertStore
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_symptom_groups
+from node.sites.protocol.service_calls import ListSites
 
 log = get_logger(__name__)
 

@@ -10,7 +10,7 @@ from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOvervie
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
-from node.calls import CountSites, ListSiteProblems, ReadTaskScan, TaskScan
+from node.calls import ReadTaskScan, TaskScan
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
@@ -19,6 +19,7 @@ from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, merge_scans
+from node.sites.protocol.service_calls import CountSites, ListSiteProblems
 from node.systems import load_systems
 from plugins.registry import PluginInfo
 

@@ -17,7 +17,7 @@ from node.spec.check import CheckedSpec
 from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec
 from node.spec.tenant_grants import UPSTREAM
-from plugins.site_buffer import BUFFER_SINK
+from plugins.capabilities import BUFFER_SINK
 
 
 class AssignedTaskCalls:

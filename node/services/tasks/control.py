@@ -39,7 +39,7 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Ask, Call, CheckSiteRunsTask, CountUndelivered, ListSites, handles
+from node.calls import Ask, Call, CountUndelivered, handles
 from node.core import user_facts
 from node.core.change_view import find_change_position
 from node.core.conflict_view import explain_superseded_task
@@ -63,6 +63,7 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
+from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.source_slots import SourceReleases
 from node.spec import credentials
 from node.spec.check import limit_effort

@@ -18,7 +18,7 @@ from node.api.request import Confirmed, IdempotencyKey
 from node.api.response import Reply, respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
-from node.calls import Call, CheckSiteRunsTask, ListSites, handles
+from node.calls import Call, handles
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
@@ -30,6 +30,7 @@ from node.services.tasks.companions import build_companion_facts, find_companion
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.streams import describe_streams
+from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.spec.companions import (
     REQUESTED,
     SCHEDULED,

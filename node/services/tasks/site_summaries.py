@@ -5,7 +5,8 @@ from collections.abc import Iterable
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Task
 from collect_node.site_status import summarize_sites
-from node.calls import Ask, ListSites
+from node.calls import Ask
+from node.sites.protocol.service_calls import ListSites
 
 
 async def add_site_summaries(tasks: Iterable[Task], ask: Ask) -> list[Site]:

@@ -9,7 +9,7 @@ from collect_node.plugin import Permanent, TableError
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
 from collect_node.schema.tasks import Task
-from node.services.site_uplink.reports import redact_error
+from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
 from tests.node.running import RunningNode, wait_for_task
 

@@ -16,7 +16,7 @@ from node.security.join_tokens import JoinToken, JoinTokens, OneTimeToken
 from node.security.keys import ClusterKey, generate_cluster_key, load_node_keys
 from node.security.revisions import Revisions
 from node.services.catalog import SERVICES
-from node.services.site_uplink.state import STATE_FILE
+from node.sites.uplink.state import STATE_FILE
 from tests.node.running import RunningNode, wait_until_ready
 
 KEY = generate_cluster_key()

@@ -24,7 +24,7 @@ UNUSED_PACKAGES = {
     "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
     "zeroconf",
 }  # fmt: skip
-UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.services.sites")
+UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.sites.main")
 
 pytestmark = [
     pytest.mark.real_start,

@@ -10,11 +10,13 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.sites import Backlog, Site, SiteProblem, SiteReport, TaskReport
+from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
+from node.cli.output import COLOURS
 from node.cli.tasks.sites import print_sites
 from tests.node.running import RunningNode
-from tests.node.services.sites.caller import SiteCaller, build_task, join_site
+from tests.node.sites.main.caller import SiteCaller, build_task, join_site
 
 Collect = Callable[..., str]
 HOSTILE = "\x1b[2J[bold red]<img src=x onerror=alert(1)>"
@@ -142,3 +144,7 @@ def test_a_thousand_sites_stay_readable(capsys: pytest.CaptureFixture[str]) -> N
     lines = capsys.readouterr().out.splitlines()
     assert (len(lines), lines[1].split()[0]) == (106, "s800")
     assert lines[-3:] == ["s800, s801, s802 and 197 more: offline", "", "1,000 sites: 200 offline, 800 online"]
+
+
+def test_each_problem_of_a_site_has_the_colour_of_its_severity() -> None:
+    assert {status: 31 if status in CRITICAL else 33 for status in PROBLEM_RULES}.items() <= COLOURS.items()

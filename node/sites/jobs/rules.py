@@ -1,0 +1,185 @@
+"""What the receiver does to everything that a site sends: it refuses what the task forbids, and adds `_site`."""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
+from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
+from collect_node.plugin.context import SITE, SOURCE_SITE
+from collect_node.plugin.tables import is_site_field
+from collect_node.plugin.types import NESTED_KINDS, parse_type
+from collect_node.schema.spec import TaskSpec
+from node.sites.protocol.deliveries import SiteRun
+from node.spec import streams
+from node.spec.effective import keeps_rows
+from plugins.encoding.batches import append_constant, select_by_text
+from plugins.registry import PluginRegistry
+
+_SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
+_CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
+MAX_FIELDS = 20_000
+MAX_DEPTH = 100
+"""The most fields of a batch, including those of nested types, and the most levels of a type."""
+
+
+def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
+    """Put `_site` first. Rows without a key stay without one."""
+    return (SITE, *(name for name in key if not is_site_field(name))) if key else ()
+
+
+def add_site(batch: Batch, site: str) -> Batch:
+    """Return the batch with the site in each record, in its schema and in its key. The records are changed in place."""
+    records = batch.records
+    schema = batch.schema
+    if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
+        records = list(records)
+    if isinstance(records, Columns):
+        table = records.table.select([name for name in records.table.column_names if not is_site_field(name)])
+        records = Columns(append_constant(table, SITE, site))
+    else:
+        given = [name for name in _list_fields(records) if is_site_field(name)]
+        for record in records:
+            for name in given:
+                record.pop(name, None)
+            record[SITE] = site
+            if batch.change is not None and (previous := record.get(PREVIOUS_KEY)) is not None:
+                own = {name: value for name, value in previous.items() if not is_site_field(name)}
+                record[PREVIOUS_KEY] = {**own, SITE: site}
+    fields = [field for field in schema.fields if not is_site_field(field.name)]
+    declared = (*fields, _SITE_FIELD) if fields else ()
+    return replace(batch, records=records, schema=Schema(declared, add_site_to_key(schema.key)))
+
+
+def select_site_rows(batch: Batch, site: str) -> Batch:
+    """Return the rows of one site, from a batch that was read from a sink."""
+    records = batch.records
+    if isinstance(records, Columns) and SITE in records.table.column_names:
+        return replace(batch, records=Columns(select_by_text(records.table, SITE, site)))
+    return replace(batch, records=[record for record in records if record.get(SITE) == site])
+
+
+def _list_fields(records: Sequence[Record]) -> Iterable[str]:
+    if isinstance(records, Columns):
+        return list(records.table.column_names)
+    return set[str]().union(*records)
+
+
+def _check_schema(schema: Schema) -> None:
+    """Refuse the types that no source declares. Sinks build statements from them."""
+    pending = [(field.type, 0) for field in schema.fields]
+    for declared, depth in pending:
+        pending += [(child.type, depth + 1) for child in declared.children]
+        if len(pending) > MAX_FIELDS or depth > MAX_DEPTH:
+            raise _build_refusal(f"more than {MAX_FIELDS:,} fields, or more than {MAX_DEPTH} levels of types")
+        children = {"list": 1, "map": 2, "struct": len(declared.children)}.get(declared.kind, 0)
+        is_known = declared.kind in NESTED_KINDS or _is_flat_kind(declared.kind)
+        is_bounded = max(abs(declared.precision or 0), abs(declared.scale), abs(declared.length or 0) >> 20) < 1 << 13
+        if not (is_known and is_bounded and children == len(declared.children)):
+            raise _build_refusal(f"the type {str(replace(declared, children=()))!r:.100}")
+
+
+def _is_flat_kind(kind: str) -> bool:
+    try:
+        return kind.isalnum() and len(kind) < 20 and parse_type(kind).kind == kind
+    except ValueError:
+        return False
+
+
+def _matches_key(named: Sequence[str] | None, sent: Sequence[str]) -> bool:
+    """Check the key of a site against that of the task, in which `_site` may also name a column of the source."""
+    stored = {*add_site_to_key(sent)}
+    if named and SITE in named and SOURCE_SITE not in named:
+        stored.discard(SOURCE_SITE)
+    return not named or stored == {*add_site_to_key(named)}
+
+
+def _build_refusal(reason: str) -> Permanent:
+    return Permanent(f"the task does not allow {reason}", code="forbidden")
+
+
+class SiteRules:
+    """Checks the runs and the batches of a site against the main mesh's own copy of the task. Raises Permanent.
+
+    `earlier_specs`: the site may also deliver the streams of these, which it has buffered before an edit removed them.
+    """
+
+    def __init__(self, spec: TaskSpec, registry: PluginRegistry, earlier_specs: Sequence[TaskSpec] = ()) -> None:
+        self._spec = spec
+        self._registry = registry
+        self._earlier_specs = [other for other in earlier_specs if other.source["plugin"] == spec.source["plugin"]]
+        self._source = registry.get_source(spec.source["plugin"])
+        self._label = streams.get_stream_label(spec.source, self._source)
+
+    def check_run(self, run: SiteRun) -> None:
+        spec = self._spec
+        table = self._spec.sink[0]
+        if run.stream:
+            if not self._source.offers_streams or self._label not in ("", run.stream):
+                raise _build_refusal(f"the stream {run.stream!r}")
+            self.check_stream(run.stream)
+        if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
+            raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
+        if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
+            raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
+        modes = self._registry.get_sink_traits(table).modes
+        if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
+            raise _build_refusal(f"the sink mode {run.mode!r}")
+        if not run.stream and run.mode == "upsert" and not _matches_key(table.get("key"), run.key):
+            raise _build_refusal(f"the key {', '.join(run.key)}")
+        rule = streams.merge_stream_rules(spec, run.stream)
+        if run.stream and run.mode == "upsert" and not run.changes:
+            mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode
+            if mode != run.mode or not _matches_key(rule.key, run.key):
+                raise _build_refusal(f"an upsert with the key {', '.join(run.key)}")
+
+    def check_batch(self, run: SiteRun, batch: Batch) -> None:
+        if batch.change is not None and not run.changes:
+            raise _build_refusal("changes")
+        if batch.removes and not self._may_remove_rows(run):
+            raise _build_refusal("removing rows")
+        if batch.records or batch.schema.fields or (batch.change and batch.change.action):
+            if not (run.stream or self._label):
+                self.check_stream(batch.stream)
+            _check_schema(batch.schema)
+            names = {*_list_fields(batch.records), *batch.schema.index_fields()}
+            if len(names) > MAX_FIELDS:
+                raise _build_refusal(f"more than {MAX_FIELDS:,} fields")
+            names -= {SITE, *(_CHANGE_FIELDS if self._source.captures_changes or self._source.compares_runs else ())}
+            for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
+                self._check_fields(stream, names)
+
+    def _may_remove_rows(self, run: SiteRun) -> bool:
+        table = self._spec.sink[0]
+        is_upsert = run.mode == "upsert" and not run.changes
+        return is_upsert and self._registry.get_sink_traits(table).removes_rows and not keeps_rows(table)
+
+    def name_stream(self, run: SiteRun, batch: Batch) -> Batch:
+        """Give a batch the stream that was checked, if the sink chooses a table by the stream of the batch."""
+        sink = self._registry.get_sink_traits(self._spec.sink[0])
+        return replace(batch, stream=run.stream or self._label or batch.stream) if sink.separates_streams else batch
+
+    def check_stream(self, name: str) -> None:
+        if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
+            raise _build_refusal(f"a brace in the name of the stream {name!r}")
+        if not self.accepts_table(name):
+            raise _build_refusal(f"the stream {name!r}; to deliver its records, add it to the task again")
+
+    def accepts_table(self, name: str) -> bool:
+        """Check whether the task includes a table now, or did so before a recent edit."""
+        return any(streams.selects_stream(spec, name, self._source) for spec in (self._spec, *self._earlier_specs))
+
+    def selects_table(self, name: str) -> bool:
+        """Check whether the task includes a table now."""
+        return streams.selects_stream(self._spec, name, self._source)
+
+    def _check_fields(self, stream: str, names: set[str]) -> None:
+        """Apply each `schema` transform that lists its fields again: the site may have left it out."""
+        tables = [*self._spec.transform, *streams.merge_stream_rules(self._spec, stream).transform]
+        for index, table in enumerate(tables):
+            is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
+            if is_policy and table.get("stream", "").casefold() in ("", stream.casefold()):  # it may be the same table
+                later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
+                given = names - {SOURCE_SITE} if streams.may_have_field(SITE, table["fields"], later) else names
+                if new := [name for name in given if not streams.may_have_field(name, table["fields"], later)]:
+                    raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

@@ -1,0 +1,1 @@
+"""What the main mesh requires of a task with `sites`: `checks`."""
