@@ -4,9 +4,9 @@ These classes are no part of the contract in `collect_node.plugin`.
 """
 
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -14,8 +14,8 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectContext,
-    FirstRun,
     Permanent,
+    PluginContext,
     Position,
     RunSummary,
     ShardPlan,
@@ -99,33 +99,6 @@ class HasReferences(Capability):
         """
 
 
-class CommitsAndPublishes(Capability):
-    """A run with a single commit needs no staging."""
-
-    @abstractmethod
-    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
-        """Do the first `commit` of the run's only shard and `publish` in one atomic step, so that no staging is needed.
-
-        It raises `PositionMoved` as `commit` does. To decline, for example because a record is refused, store nothing,
-        keep the written records and return False. The node then calls `commit` and `publish`.
-        """
-
-
-class CommitsFirstRun(Capability):
-    """The first runs of many small tasks share one transaction. `first_run_modes`: the modes in which they do."""
-
-    first_run_modes: ClassVar[frozenset[str]]
-
-    @abstractmethod
-    async def commit_first_run(self, run: FirstRun) -> bool:
-        """Store and publish a small run in one atomic step, if the sink has no trace of its task. Called before `open`.
-
-        It may share a transaction with other tasks; see `PluginContext.shared`. If it returns True, the other methods
-        must afterwards answer as if the run had been opened, committed and published. To decline, for example because a
-        record is refused, store nothing and return False. The node then goes on to check and open this instance.
-        """
-
-
 class SmallStream(NamedTuple):
     """All records that a run collects of a stream. `shard`: its only shard, which cannot be run.
 
@@ -160,29 +133,33 @@ class ReadsSmallStreams(Capability):
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class SmallRun:
-    """The full run of one stream, which replaces its earlier result.
+class RunCommit:
+    """A whole run of one stream, for a sink that stores and publishes it in one step.
 
     Attributes:
-        sink: The sink of the stream. It is not open.
-        context: The only shard, as `Sink.open` would get it.
-        summary: The run, as `Sink.publish` would get it.
-        batch: All records.
+        plugin: The context of the stream's sink.
+        shard: The only shard, as `Sink.open` would get it.
+        batches: All its batches.
+        to: Its end, as `Sink.commit` would get it.
+        run: The run, as `Sink.publish` would get it.
+        after: Earlier commits of its group. It must be declined if one of them is.
         needs_fingerprint: Whether `build_identity` needs what `compute_fingerprint` would return afterwards.
-        accepts_history: Tells whether the run may be stored in a sink that has this past.
+        accepts_history: Takes the sink's history, and whether it has lost published rows. False: decline the run.
         build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
-        build_plan: Returns the position for a second shard with the key "plan". Call it after reporting any notices.
+        build_plan: Returns the position of a second shard "plan", or None. Call it after reporting any notices.
 
     """
 
-    sink: Sink[Any]
-    context: SinkContext
-    summary: RunSummary
-    batch: Batch
+    plugin: PluginContext
+    shard: SinkContext
+    batches: Sequence[Batch]
+    to: Checkpoint
+    run: RunSummary
+    after: Sequence["RunCommit"] = ()
     needs_fingerprint: bool
-    accepts_history: Callable[[SinkHistory], bool]
+    accepts_history: Callable[[SinkHistory, bool], bool]
     build_identity: Callable[[str], str]
-    build_plan: Callable[[], Position]
+    build_plan: Callable[[], Position] = lambda: None
 
 
 class InspectedTable(NamedTuple):
@@ -192,17 +169,21 @@ class InspectedTable(NamedTuple):
     fingerprint: str = ""
 
 
-class CommitsSmallRuns(Capability):
-    """The streams of one task share their statements and transactions."""
+class CommitsGroups(Capability):
+    """Small runs share their statements and transactions: the streams of one task, or many tasks with equal sinks."""
 
-    @classmethod
     @abstractmethod
-    async def commit_small_runs(cls, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
-        """Store and publish each run in one atomic step, unless that was done before. Returns the stored plans.
+    async def commit_many(self, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        """Store and publish each run in one atomic step, and return the commits that this call has stored.
 
-        The other methods must afterwards answer as if these runs had been opened, committed and published. To decline
-        a run, for example because a record is refused, store none of its records and leave it out of the result.
+        The other methods must afterwards answer as if these runs had been opened, committed and published. The node
+        takes those steps for all other commits, also after an error. So the sink may decline any, and store nothing.
+        This instance is never opened. Without commits, it only connects and prepares its state.
         """
+
+    async def list_references(self, tables: Sequence[str]) -> Mapping[str, References]:  # noqa: ARG002 -- for others
+        """Do what `find_references` does, for several values of the option `table`."""
+        return {}
 
     @classmethod
     @abstractmethod
@@ -308,6 +289,6 @@ class ReadsParents(Capability):
 
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
-    RunsSql, HasReferences, CommitsAndPublishes, CommitsFirstRun, CommitsSmallRuns, AcceptsStructs, AcceptsEncodedRows,
+    RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents,
 )  # fmt: skip

@@ -363,7 +363,8 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     after: the streams that run first, because its records refer to theirs in a sink.
     serial: by default it does not run together with other streams, because each starts a program that calls one API.
     reload: the revision of the task's last reload by key. The cursors and source state of earlier runs do not count.
-    copied: the job that planned has also copied and published the stream, with these totals. None of its shards runs.
+    copied: the job that planned has also copied and published the stream, with these totals. None of its shards runs,
+    and `cursor` is the one after the run.
     together: it is published with the streams that run after it, because of a cycle of foreign keys, or because
     its triggers write their tables. has_triggers: its table in a sink has triggers.
     """

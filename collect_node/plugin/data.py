@@ -450,25 +450,6 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     key: Sequence[str] = ()
 
 
-class FirstRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The first run of a task, if it is a full run with a single shard and few records. Only for built-in sinks.
-
-    Attributes:
-        context: The shard, as `Sink.open` would get it.
-        identity: The text that `Verifiable.write_identity` would get.
-        batches: All batches of the shard.
-        position: The end of the last batch; None if there is none.
-        plan: If not None, the position to store for a second shard with the key "plan", which has no records.
-
-    """
-
-    context: SinkContext
-    identity: str
-    batches: Sequence[Batch]
-    position: Position
-    plan: Position = None
-
-
 class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
     """What a sink remembers of a task.
 

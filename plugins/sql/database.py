@@ -614,19 +614,12 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
         return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
 
-    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
-        """Find the ordinary tables in which a transaction can replace all rows without any effect on other data.
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:  # noqa: ARG002 -- for others
+        """Find ordinary tables without a foreign key in either direction, a trigger, a default or a generated column.
 
-        They have no foreign key in either direction, no trigger, and no generated column.
+        That spares the statements which look for these in each table. It may leave out any.
         """
-        plain = set()
-        for name in {*names} & {*await self.list_tables(schema)} if names else ():
-            rules = await self.read_write_rules(schema, name)
-            keys = [await self.read_foreign_keys(schema, name, incoming=incoming) for incoming in (True, False)]
-            is_special = rules.generated or any(keys) or await self.read_triggers(schema, name)
-            if not (is_special or await self.explain_missing_rollback(schema, name)):
-                plain.add(name)
-        return plain
+        return set()
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
         """Read, in one statement, a text that changes with a table's definition. The sink takes None for no table."""

@@ -129,6 +129,7 @@ class RunStreams:
         plan = self.plans[name]
         if plan.copied is not None:
             readers[0].totals = plan.copied
+            publish.max_cursor = plan.cursor
             yield from [
                 _close_shard(shard, "succeeded", "") for shard in (*readers, publish) if shard.state in OPEN_STATES
             ]

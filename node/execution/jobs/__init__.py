@@ -16,7 +16,8 @@
     source_tables      lists the tables from which a task can choose
     repair_risk        decides whether a repair could destroy data
     planning           plans a run: its streams and their shards
-    first_run          lets a sink store the first run of a small task in one step, together with other tasks
+    stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
+    small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned
 
 Within `node.execution`, it may import `host`, `pipeline`, `checks` and `stages`.

@@ -53,14 +53,21 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
-from node.execution.jobs.first_run import DeferredSinks, may_commit_first_run
 from node.execution.jobs.inspection import TaskInspector
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
+from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
 from node.execution.pipeline.pipeline import Pipeline
-from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
+from node.execution.pipeline.sink_check import (
+    ShardsLost,
+    SinkConflict,
+    needs_fingerprint,
+    require_shards,
+    store_fingerprint,
+    verify_sink,
+)
 from node.execution.stages.assembly import build_pipeline
 from node.extensions import list_extensions, load_extension
 from node.spec.companions import is_companion
@@ -319,7 +326,9 @@ class JobRun:
             await self._agree_on_cursor()
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
-        sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
+        sinks = None
+        if publish and self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
+            sinks = DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
         self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
         try:
             await pipeline.run()
@@ -361,7 +370,7 @@ class JobRun:
                 await sink.publish_together({self.plugins.facts.spec.sink[index]["table"]: summary, **related})
             else:
                 await sink.publish(summary)
-            if self.job.fingerprints:
+            if needs_fingerprint(self.plugins.facts, index):
                 await store_fingerprint(self.plugins, index, sink)
 
     async def _summarize_related_runs(self, index: int) -> dict[str, RunSummary]:

@@ -9,8 +9,7 @@ over would delete the history in its sinks.
 """
 
 import contextlib
-import graphlib
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -40,9 +39,10 @@ from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.first_run import is_small_first_run, publish_small_run
 from node.execution.jobs.omissions import report_omitted_tables
+from node.execution.jobs.small_runs import find_group_sink, is_small_source, publish_plan
 from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
+from node.execution.jobs.stream_order import order_by_references
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
@@ -143,12 +143,13 @@ class RunPlanner:
 
     async def _copy_small_streams(self, source: Source, chosen: Sequence[StreamPlan]) -> Mapping[str, FixedPlan]:
         """Copy the streams that need no shards, and return their plans. Raises PlanInterrupted."""
-        copier = SmallStreamCopier(self._plugins, self._hints)
-        if copier.is_possible(source):
-            narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen if stream.mode == "full"]
-            await self._control.wait_interruptibly(lambda: copier.copy_streams(source, narrowed))
-            if self._control.stop_reason is not None:
-                raise PlanInterrupted
+        if not (isinstance(source, ReadsSmallStreams) and find_group_sink(self._plugins.facts)):
+            return {}
+        narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen]
+        copier = SmallStreamCopier(narrowed, self._hints, self._fix_plan)
+        await self._control.wait_interruptibly(lambda: copier.copy_streams(source))
+        if self._control.stop_reason is not None:
+            raise PlanInterrupted
         self.profiles = copier.profiles
         return copier.plans
 
@@ -252,10 +253,10 @@ class RunPlanner:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
         self.step = "transform fields"
         bind_run_keys(plugins)
-        if is_small_first_run(plugins, source):
+        if is_small_source(plugins.facts, source):
             single = plugins.derive_plugins(replace(facts.job, hints={**facts.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
-            if published := await publish_small_run(plugins, whole, self._control):
+            if len(whole.shards) == 1 and (published := await publish_plan(plugins, whole, self._control)):
                 self.published = published
                 return whole
         async with contextlib.AsyncExitStack() as stack:
@@ -268,7 +269,7 @@ class RunPlanner:
                 if sink.effect is Effect.EXACTLY_ONCE:
                     self.step = f"sink {facts.spec.sink[index]['plugin']}"
                     agreed = await agree_on_plan(facts, index, sink, plan)
-                    check_copied_stream(self._plugins, agreed, plan.shards)
+                    check_copied_stream(self._plugins.notices, agreed, plan.shards)
                     return agreed
         return plan
 
@@ -285,6 +286,12 @@ class RunPlanner:
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
+        return self._fix_plan(source, plugins, shards)
+
+    def _fix_plan(self, source: Source, plugins: JobPlugins, shards: Sequence[ShardPlan]) -> FixedPlan:
+        """Check what the source has just planned."""
+        facts = plugins.facts
+        job = facts.job
         if any(shard.restarts for shard in shards) and not facts.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
         run = PlannedRun(
@@ -327,56 +334,6 @@ async def agree_on_plan(facts: JobFacts, index: int, sink: Sink, plan: FixedPlan
         except PositionMoved as moved:
             stored = moved.position
     return plan if stored is None else msgspec.convert(facts.checkpoints.decrypt(stored), FixedPlan)
-
-
-def order_by_references(
-    planned: Sequence[StreamPlan], references: Mapping[tuple[int, str], References]
-) -> Iterator[StreamPlan]:
-    """Let each stream run after those that it refers to, and after those whose triggers write its table.
-
-    `references`: (index of a sink, stream) -> its table. One reference of each cycle is left out of the order. The
-    streams of the cycle are published together instead.
-    """
-    parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not stream.status}
-    tables = {(index, name): table for (index, name), table in references.items() if name in parents}
-    by_place = {(index, table.place): name for (index, name), table in tables.items()}
-    writers: dict[tuple[int, str], set[str]] = {}
-    for (index, name), table in tables.items():
-        for written in table.written:
-            writers.setdefault((index, written), set()).add(name)
-    for (index, name), table in tables.items():
-        parents[name] |= {by_place[index, place] for place in table.parents if (index, place) in by_place}
-        parents[name] |= writers.get((index, table.short_name), set())
-        parents[name].discard(name)
-    together = {
-        writer
-        for (index, name), table in tables.items()
-        for writer in writers.get((index, table.short_name), set()) - {name}
-    }
-    while True:
-        try:
-            graphlib.TopologicalSorter({name: sorted(others) for name, others in parents.items()}).prepare()
-            break
-        except graphlib.CycleError as error:
-            together.update(error.args[1])
-            parent, child = error.args[1][:2]
-            parents[child].remove(parent)
-    together -= _find_upserted_parents(planned, parents)
-    triggers = {name for (_, name), table in tables.items() if table.has_triggers}
-    for stream in planned:
-        after = sorted(parents.get(stream.name, ()))
-        yield replace(stream, after=after, together=stream.name in together, has_triggers=stream.name in triggers)
-
-
-def _find_upserted_parents(planned: Sequence[StreamPlan], parents: Mapping[str, set[str]]) -> set[str]:
-    """Find the streams that must be published before an upsert, which writes its table at once, can be read."""
-    queue = [stream.name for stream in planned if any(sink.mode == "upsert" for sink in stream.sinks)]
-    needed = set[str]()
-    while queue:
-        new = parents.get(queue.pop(), set()) - needed
-        needed |= new
-        queue += new
-    return needed
 
 
 def collects_several_streams(facts: JobFacts, source: Source) -> bool:

@@ -41,7 +41,7 @@ from node.remote.sink_calls import (
 from node.remote.streams import FrameReader, SessionEnd
 from plugins.encoding.batches import decode_builtins
 
-_COMMITS = ("commit", "flush", "commit_and_publish", "publish")
+_COMMITS = ("commit", "flush", "publish")
 """These are never interrupted; see `pipeline`."""
 
 

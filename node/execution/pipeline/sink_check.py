@@ -358,17 +358,17 @@ def hash_transforms(spec: TaskSpec) -> str:
     return hashlib.blake2b(encoded, digest_size=8).hexdigest()
 
 
-async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
-    """After a publish, note what the destination holds, so that the next copy notices the changes of others.
+def needs_fingerprint(facts: JobFacts, index: int) -> bool:
+    """A copy that keeps rows needs none, because starting it over is always confirmed. Steps may change the rows."""
+    is_replaced = facts.job.fingerprints and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
+    return is_replaced and facts.job.past is not None and not facts.spec.steps
 
-    A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
-    """
+
+async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
+    """After a publish, note what the destination holds, so that the next copy notices the changes of others."""
     facts = plugins.facts
-    job = facts.job
-    if job.past is None or not isinstance(sink, Verifiable) or facts.spec.steps or facts.keeps_deleted_rows(index):
-        return
-    if facts.spec.mode == "full" and (fingerprint := await read_fingerprint(facts, plugins.notices, sink, "")):
-        await sink.write_identity(job.key.task, encode_published_identity(plugins, index, fingerprint))
+    if isinstance(sink, Verifiable) and (fingerprint := await read_fingerprint(facts, plugins.notices, sink, "")):
+        await sink.write_identity(facts.job.key.task, encode_published_identity(plugins, index, fingerprint))
 
 
 def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str) -> str:
@@ -380,12 +380,34 @@ def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str)
     return encode_identity(msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published))
 
 
-def accepts_history(plugins: JobPlugins, history: SinkHistory) -> bool:
-    """Decide what `verify_sink` would, for a full run of which the sink has no trace."""
-    job = plugins.facts.job
+def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- a callback
+    """Check that `verify_sink` would only store the identity, for a run of which the sink has no trace."""
+    facts = plugins.facts
+    job = facts.job
     assert job.past is not None
-    state = SinkFacts(history=history, identity=decode_identity(history.identity))
-    return find_sink_conflict(job, plugins.facts.spec, job.past, state) is None
+    identity = decode_identity(history.identity)
+    if job.mode != "full" and history.generation == job.generation:
+        is_loss = has_lost_rows and not facts.spec.expect.consumed
+        if is_loss or _has_later_run(job, job.past, history):
+            return False
+    stored = identity.mask_keys if identity and identity.generation == job.generation else ()
+    knows_keys = not stored or {*stored} <= {*list_bindings(plugins, facts.stream_name)}
+    state = SinkFacts(history=history, identity=identity)
+    return knows_keys and find_sink_conflict(job, facts.spec, job.past, state) is None
+
+
+async def recover_sink_bindings(plugins: JobPlugins) -> None:
+    """Before a run binds its mask keys, take those that only its unchecked sink may know."""
+    facts = plugins.facts
+    past = facts.job.past
+    if past is None or not has_mask_keys(facts):
+        return
+    if facts.job.key.kind == "solo" or (facts.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
+        history = await read_hashed_history(plugins, 0)
+        if identity := decode_identity(history.identity):
+            is_own = identity.created_ms in past.created_ms
+            if is_own or past.accept_sink:
+                recover_bindings(plugins, identity.mask_keys, history, is_own=is_own)
 
 
 async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool:

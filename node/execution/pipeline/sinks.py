@@ -37,13 +37,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
-from plugins.capabilities import (
-    AcceptsEncodedRows,
-    AcceptsStructs,
-    BuffersRecords,
-    CommitsAndPublishes,
-    require_capability,
-)
+from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, BuffersRecords, require_capability
 from plugins.records.json_batches import to_json_batch
 
 
@@ -255,25 +249,7 @@ class ShardSinks:
         self.opened_at = await sink.open(context)
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
-        """At the end of the source, let the only sink of a solo job publish the run with its first commit.
-
-        `records`: those of the run; None if it cannot be published yet.
-        """
-        plugins = self._plugins
-        (sink, *others) = self._sinks
-        if others or not records or sink.position is not None or plugins.facts.job.key.kind != "solo":
-            return
-        if not isinstance(sink.plugin, CommitsAndPublishes) or plugins.facts.job.letters:
-            return
-        self.step = sink.step
-        if isinstance(sink.plugin, Verifiable):  # as before any publish
-            await verify_sink(plugins, 0, sink.plugin)
-        summary = plugins.facts.build_summary(0, ("0",), records)
-        if plugins.facts.replayable and await sink.plugin.commit_and_publish(
-            sink.cipher.encrypt_checkpoint(to), summary
-        ):
-            sink.position = to.position
-            self.published = True
+        """Handle the end of the source. A subclass may publish the run. `records`: None if it must not."""
 
     @property
     def has_position(self) -> bool:

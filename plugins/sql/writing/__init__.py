@@ -17,11 +17,9 @@ is stored exactly once.
     related         publishes the tables of several streams in one transaction
     triggers        undoes or reports what the user's triggers do to copied values
     sequences       advances the user's sequences past the copied values
-    single_commit   publishes a run with its only commit
-    group_commit    stores the first runs of small tasks in shared transactions
-    receipts        the one row of state that each of those tasks leaves
-    small_tables    stores the full runs of many small tables in one transaction, and inspects many tables at once
-    table_states    reads and writes the state of all those tables
+    group_commit    stores and publishes many small runs in one transaction
+    contents        describes what many tables hold
+    table_states    reads and writes the state of many tables or tasks at once
     mirror          commits all tables of a change stream together
     alterations     renames a mirror and its columns, and drops columns
     net_changes     reduces the changes of a table to the last one for each key, and writes them

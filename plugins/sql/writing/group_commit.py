@@ -1,308 +1,383 @@
-"""Stores the first runs of small tasks that upsert into one table, many of them in one transaction.
+"""Stores and publishes small runs in one transaction, without staging: many tables of a task, or many tasks of a table.
 
-While a transaction is under way, the tasks that arrive wait for the next one. So a single task waits for nothing, and
-the groups grow with the load. The transaction holds the rows of each task and its receipt (see `receipts`).
-A task of which the database has any trace is left out.
+The transaction reads the state and the catalogue once, lets `decide_write` judge each run, and then writes. It locks
+the state of published targets, and inserts that of new ones. So an older run cannot overwrite a newer one, and of two
+executors of the same run only one stores its rows.
 
-Nothing fails here. A task that cannot be stored as it is gets *declined*, and then runs like any other task, which
-creates columns, makes dead letters and reports errors. If the database refuses a row, the group is cut in halves until
-the task with that row is alone. If the outcome of a commit is unknown, the declined tasks find their receipts.
+A run that cannot be stored as it is leaves the group: it is *declined*. It then takes the steps of a large run, which
+change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
+the run concerned is alone.
 
-Only a table that another task has written already is used. A task that has a table to itself owns it, and may replace
-its rows; see `plugins.sql.writing.ownership`.
+MySQL cannot create tables in a transaction. There, the claims are stored first, and the tables are created empty.
 """
-# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+# ruff: noqa: S608 -- identifiers are quoted
 
-import asyncio
 import contextlib
-import itertools
-from collections.abc import Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+import copy
+import dataclasses
+import enum
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Sequence
 
-import msgspec
+from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    CollectError,
-    FirstRun,
-    Permanent,
-    PluginContext,
-    Record,
-    RecordError,
-    Schema,
-    SinkContext,
-)
-from collect_node.plugin.changes import CHANGE
-from plugins.sql.connection import connect_database, name_target
-from plugins.sql.database import PLACEHOLDER, Database
-from plugins.sql.state_place import locate_state
+from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.runs import Publication, decide_publication
+from plugins.capabilities import RunCommit
+from plugins.sql.connection import name_target
+from plugins.sql.database import EVERY_ROW, Database, TableSchema, WriteRules
+from plugins.sql.state_place import StatePlace
+from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.receipts import Receipt
-from plugins.sql.writing.schema_manager import SchemaManager
+from plugins.sql.writing.schema_manager import SchemaManager, index_columns
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import IDENTITIES, TABLES, TARGETS, StateTables
-from plugins.sql.writing.writer import PendingRecords, ShardWriter
-
-GROUP_TASK = "(several tasks)"
-"""Stands for all tasks with a receipt in `_collect_tables`, so that no other task takes the table for its own."""
-MAX_TASKS = 400
-MAX_RECORDS = 20_000
-"""The limits of one transaction."""
-SETUP_DELAY = 0.1
-MAX_SETUP_WAITS = 10
-"""How many seconds, and how often, the other tasks wait while a declined one creates the table or a column."""
-IDLE_TIMEOUT = 60.0
-"""Seconds after which an unused group is forgotten."""
+from plugins.sql.writing.state import COUNTS, IDENTITIES, TABLES, StateTables
+from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
+from plugins.sql.writing.verify import count_rows
+from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite
 
 
-@dataclass(slots=True, eq=False)
-class _Member:
-    """`shape`: equal for the tasks whose records have the same fields and types. `stored`: the result for the task."""
+class WriteKind(enum.Enum):
+    """What a group does with the rows of a run."""
 
-    run: FirstRun
-    records: list[Record]
-    shape: tuple[tuple[str, ...], Schema]
-    stored: "asyncio.Future[bool]" = field(default_factory=asyncio.Future)
-
-    def set_result(self, *, stored: bool) -> None:
-        if not self.stored.done():
-            self.stored.set_result(stored)
+    ADD = "append or upsert them"
+    REPLACE = "delete the earlier rows first"
+    JOIN = "upsert them into a table of other tasks, and leave a `CompactState`"
 
 
-class _UnstoredState(StateTables):
-    """Keeps the writer from storing state of its own."""
+def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str], rows: int) -> WriteKind | None:
+    """Return None to decline a run. `columns`, `rows`: those that its table has now."""
+    run = commit.run
+    _, name = _get_target(commit)
+    publication = decide_publication(run, state.published)
+    is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
+    is_taken = state.has_other_writer and not run.key
+    if not is_next or is_taken or (name, TableClaim.SWEPT) in state.claims:
+        return None
+    if not commit.accepts_history(state.history, rows < (state.min_rows or 0)):
+        return None
+    if _is_joining(commit, state):
+        return WriteKind.JOIN if columns else None
+    starts_over = state.published is not None and state.history.generation != run.generation
+    if publication is Publication.APPEND or (run.key and not starts_over):
+        return WriteKind.ADD
+    is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
+    is_own = is_published and {*columns} <= state.claims.get((name, TableClaim.WROTE), set())
+    return WriteKind.REPLACE if (is_own or not rows) and not state.is_shared(name) else None
 
-    async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
-        pass
+
+def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
+    is_new = not (state.history.identity or state.published or state.claims)
+    return is_new and state.has_other_writer and commit.run.replaces and commit.to.max_cursor is None
 
 
-class _UnstoredClaims(TableOwnership):
-    """The claims of a task that has just joined a table. Its receipt stores them."""
+def _get_target(commit: RunCommit) -> Target:
+    return commit.run.task, commit.plugin.options.table
 
-    async def record_existing_rows(self, name: str) -> None:
-        pass
+
+class _KnownClaims(TableOwnership):
+    """The claims that the group has read, and those that it will store."""
 
     async def refresh_claims(self, only: str = "") -> None:
-        pass
+        """The transaction has read them."""
 
-    async def add_claim(self, name: str, claim: TableClaim, columns: Any = ("",)) -> None:
-        self._claims[name, claim] = {*map(self.db.fold_case, columns)}
+    async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
+        for column in columns:
+            self._claims.setdefault((name, claim), set()).add(self.db.fold_case(column))
 
-    async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool) -> None:  # noqa: ARG002 -- as above
-        await self.add_claim(name, TableClaim.WROTE, fields)
-
-
-async def commit_in_group(context: PluginContext, run: FirstRun) -> bool:
-    """Store the run together with others, as `CommitsFirstRun` describes. `context`: that of an SQL sink."""
-    if context.shared is None:
-        return False
-    key = (CommitGroup, context.network, context.roots, msgspec.json.encode(context.options), *run.context.key)
-    if key not in context.shared:
-        context.shared[key] = CommitGroup(context, run.context.key, key)
-    group: CommitGroup = context.shared[key]
-    return await group.commit_run(run)
+    async def _refuse_twin_table(self, name: str) -> None:
+        """`_create_tables` compares the names of all tables at once."""
 
 
-class CommitGroup:
-    """The tasks of one worker process that have the same sink. `entry`: its key in `context.shared`."""
+class _TableMissing(Exception):
+    """The writer would now create its table."""
 
-    def __init__(self, context: PluginContext, key: Sequence[str], entry: Hashable) -> None:
-        self._context = context
-        self._entry = entry
-        self._options = context.options
-        self._shard = SinkContext(task=GROUP_TASK, run="", shard="", mode="upsert", key=key)
-        self._queue: list[_Member] = []
-        self._task: asyncio.Task[None] | None = None
-        self._expiry: asyncio.TimerHandle | None = None
-        self._schemas: SchemaManager
-        self._version: str | None = None
-        """The version of the table that `_schemas` knows."""
-        self._setup_waits = 0
 
-    async def commit_run(self, run: FirstRun) -> bool:
-        records = [record for batch in run.batches for record in batch.records]
-        names = tuple(dict.fromkeys(name for record in records for name in record))
-        if CHANGE in names or any(batch.schema.fields and not batch.records for batch in run.batches):
-            return False
-        if len(schemas := {batch.schema for batch in run.batches if batch.records}) > 1:
-            return False
-        self._queue.append(member := _Member(run, records, (names, next(iter(schemas), Schema()))))
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._drain_queue())
-        return await member.stored
+class _KnownTable(SchemaManager):
+    """One table, which the group has described and locked. `columns`, `key`: what the writer would create."""
 
-    async def close(self) -> None:
-        """Wait for the transactions that are under way."""
-        if self._task is not None:
-            await self._task
+    table: TableSchema | None = None
+    is_plain = True
+    columns: Sequence[Field] = ()
+    key: Sequence[str] = ()
 
-    async def _drain_queue(self) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-        while self._queue:
-            try:
-                await self._commit_queued_runs()
-            except Exception as error:  # noqa: BLE001 -- each task meets the error again, and reports it
-                self._version = None
-                if not isinstance(error, CollectError):
-                    self._context.log("a shared commit failed unexpectedly", error=type(error).__name__)
-        self._task = None
-        shared = self._context.shared or {}
-        self._expiry = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, shared.pop, self._entry, None)
+    async def describe_table(self, name: str) -> TableSchema | None:  # noqa: ARG002 -- the parent's
+        return self.table
 
-    async def _commit_queued_runs(self) -> None:
-        """Commit on one connection until the queue is empty. An error declines the tasks that it concerns."""
-        members = self._take_members()
-        try:
-            target = name_target(self._options.schema, self._options.table)
-            db = await connect_database(self._context, target=target)
-            try:
-                await db.writer.enforce_constraints()
-                while members:
-                    await self._wait_for_setup(await self._commit_members(db, members))
-                    members = self._take_members()
-            finally:
-                await db.close()
-        finally:
-            for member in members:
-                member.set_result(stored=False)
+    track_table = describe_table
 
-    def _take_members(self) -> list[_Member]:
-        count = records = 0
-        while count < min(len(self._queue), MAX_TASKS) and records < MAX_RECORDS:
-            records = records + len(self._queue[count].records)
-            count = count + 1
-        members = self._queue[:count]
-        self._queue = self._queue[count:]
-        return members
+    async def read_write_rules(self, name: str) -> WriteRules:
+        return WriteRules() if self.is_plain else await super().read_write_rules(name)
 
-    async def _wait_for_setup(self, unfit: list[_Member]) -> None:
-        """Decline one of the tasks for which the table is not ready. It will probably make it ready for the others."""
-        self._setup_waits = self._setup_waits + 1 if unfit else 0
-        declined = 1 if self._setup_waits <= MAX_SETUP_WAITS else len(unfit)
-        for member in unfit[:declined]:
-            member.set_result(stored=False)
-        if unfit[declined:]:
-            self._queue[:0] = unfit[declined:]
-            await asyncio.sleep(SETUP_DELAY)
+    async def change_table(
+        self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
+    ) -> bool:
+        if table is not None:
+            raise Permanent(f"table {name}: would have to be changed", code="column")
+        self.columns = columns
+        self.key = key
+        raise _TableMissing
 
-    async def _commit_members(self, db: Database, members: list[_Member]) -> list[_Member]:
-        """Store or decline the tasks, except those for which the table is not ready. Returns these."""
-        members = [member for member in members if not member.stored.done()]  # a job may have been cancelled
-        try:
-            async with db.transaction():
-                stored, unfit = await self._write_members(db, members)
-        except CollectError as error:
-            if error.code == "source-missing":
-                self._version = None
-                return members
-            if error.code not in ("value", "refused", "conflict", "type"):
-                raise
-            stored = []
-            unfit = []
-            half = len(members) // 2
-            for part in (members[:half], members[half:]) if half else ():
-                unfit += await self._commit_members(db, part)
-        for member in {*members}.difference(unfit):
-            member.set_result(stored=member in stored)
-        return unfit
 
-    async def _write_members(self, db: Database, members: list[_Member]) -> tuple[Collection[_Member], list[_Member]]:
-        """Write the tasks that are new and fit the table. Returns them, and those that do not fit. Raises a refusal."""
-        state = StateTables(db, await locate_state(db, self._options.schema), GROUP_TASK, self._options.table)
-        tasks = [member.run.context.task for member in members]
-        known = await _find_known_tasks(db, state, self._options.table, tasks)
-        if (writer := await self._create_writer(db, state, registered=GROUP_TASK in known)) is None:
-            return (), members
-        shapes: dict[Hashable, list[_Member]] = {}
-        for member in members:
-            with contextlib.suppress(RecordError):
-                if member.run.context.task not in known and writer.validate_records(member.records):
-                    shapes.setdefault(member.shape, []).append(member)
-        receipts = dict[_Member, str]()
-        unfit = list[_Member]()
-        for alike in shapes.values():
-            if (fields := await self._write_records(writer, alike)) is None:
-                unfit += alike
-            else:
-                receipts |= {member: _build_receipt(member, fields).encode_row() for member in alike}
-        if receipts:
-            await _insert_receipts(db, state, self._options.table, receipts)
-            await advance_sequences(db, writer.schemas, self._options.table)
-        return receipts, unfit
+class _GroupWriter(ShardWriter):
+    """A writer that leaves the state and the locks to the group."""
 
-    async def _create_writer(self, db: Database, state: StateTables, *, registered: bool) -> ShardWriter | None:
-        """Create a writer that knows the table as it is now. None: it is missing, or no other task writes it."""
-        options = self._options
-        if not registered:
-            if not await state.find_other_writer(options.table):
-                return None
-            await state.upsert_row(TABLES, {"run": "", "name": options.table, "staging": ""}, "run", "name")
-        version = await db.catalog.read_table_version(options.schema, options.table)
-        if version is None or version != self._version:
-            self._schemas = SchemaManager(db, self._context, may_alter=False)
-            self._version = version
-        self._schemas.use_database(db)
-        if await self._schemas.describe_table(options.table) is None:
-            return None
-        unstored = _UnstoredState(db, state.place, GROUP_TASK, options.table)
-        ownership = _UnstoredClaims(db, unstored, self._schemas, GROUP_TASK)
-        return ShardWriter(
-            db,
-            unstored,
-            self._schemas,
-            ownership,
-            self._shard,
+    schemas: _KnownTable
+
+    async def open_destination(self, name: str) -> Destination:
+        return self._destinations.setdefault(name, Destination(name, triggers_checked=self.schemas.is_plain))
+
+    async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
+        """The transaction has described the table itself."""
+
+
+class _Load:
+    """The rows of one run for its table. Runs that join a table with the same fields share a load."""
+
+    def __init__(self, group: "GroupCommit", commit: RunCommit, state: StoredTarget, kind: WriteKind) -> None:
+        task, self.name = _get_target(commit)
+        self.commits = [commit]
+        self.state = state
+        self.kind = kind
+        self.claims = copy.deepcopy(state.claims)
+        self.writes: list[TableWrite] = []
+        self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
+        parts = (group.db, StateTables(group.db, group.place, task, self.name), self.schemas)
+        self.writer = _GroupWriter(
+            *parts,
+            _KnownClaims(*parts, task, self.claims),
+            commit.shard,
             staged=False,
-            replaces=False,
+            replaces=commit.shard.replaces or kind is WriteKind.REPLACE,
             table_per_stream=False,
             on_delete="keep",
         )
 
-    async def _write_records(self, writer: ShardWriter, members: list[_Member]) -> list[str] | None:
-        """Upsert the records of tasks of one shape, and return their fields. None: the table would have to change."""
-        name = self._options.table
+    async def prepare_writes(self) -> None:
+        """Convert the rows, or find the columns of a missing table. Raises an error if a row does not fit."""
+        self.schemas.check_column_names(self.name, ())
         pending = PendingRecords()
-        for member in members:
-            pending.add_batch(Batch("", member.records, None, None, schema=member.shape[1]))
-        try:
-            writes = await writer.prepare_writes(name, pending)
-        except Permanent as error:
-            if error.code != "column":
-                raise
-            return None
-        if writer.has_changed_values:
+        for batch in (batch for commit in self.commits for batch in commit.batches):
+            pending.add_batch(replace(batch, records=[*batch.records]) if self.kind is WriteKind.JOIN else batch)
+        for batch in pending.batches:
+            self.writer.validate_batch(batch)
+        with contextlib.suppress(_TableMissing):
+            for batch in self.commits[0].batches:
+                if batch.schema.fields and not batch.records and batch.start == batch.end:
+                    await self.writer.create_empty_table(self.name, batch.schema)
+            self.writes = await self.writer.prepare_writes(self.name, pending)
+        if self.writer.has_changed_values and len(self.commits) > 1:
             raise Permanent("each task must count its own changed values", code="value")
-        if refusals := await writer.write(writes, search=False):
-            raise refusals[0].error
-        return sorted(writer.ownership.get_claimed_columns(name, TableClaim.WROTE)) if writes else []
 
 
-async def _find_known_tasks(db: Database, state: StateTables, target: str, tasks: Sequence[str]) -> set[str]:
-    """Find the tasks that have state at this target. `GROUP_TASK` is among them if it is registered."""
-    names = state.quoted_names
-    values = (target, *tasks, GROUP_TASK)
-    where = f"WHERE target = {PLACEHOLDER} AND task IN ({', '.join(PLACEHOLDER * (len(tasks) + 1))})"
-    statement = (
-        f"SELECT task FROM {names[IDENTITIES]} {where} UNION ALL "
-        # Older state tables lack this column. The error declines the tasks, and each then explains it.
-        f"SELECT task FROM {names[TARGETS]} {where} AND state_format IS NOT NULL UNION ALL "
-        f"SELECT task FROM {names[TABLES]} WHERE target = {PLACEHOLDER} AND task = {PLACEHOLDER}"
-    )
-    return {task for (task,) in await db.fetch_rows(statement, *values, *values, target, GROUP_TASK)}
+@dataclasses.dataclass
+class GroupCommit:
+    """One call of `CommitsGroups.commit_many`. `schema`: the option of all its sinks. `stored`: its result."""
+
+    db: Database
+    place: StatePlace
+    schema: str | None
+    stored: set[RunCommit] = dataclasses.field(default_factory=set)
+    declarations: dict[str, str | None] = dataclasses.field(default_factory=dict)
+    _created: set[str] = dataclasses.field(default_factory=set)
+    _rows: Counter[str] = dataclasses.field(default_factory=Counter)
+    """The rows of each table, as far as `count_rows` counts."""
+
+    async def store_runs(self, commits: Sequence[RunCommit]) -> None:
+        """Store the runs that the database accepts. Raises Retryable."""
+        while commits:
+            is_reported = False
+            try:
+                async with self.db.transaction():
+                    loads, later = await self._plan_loads(commits)
+                    loads = self._drop_orphans([load for load in loads if await self._prepare_load(load)])
+                    if not await self._create_tables(loads):
+                        continue
+                    loads = await self._write_rows(loads)
+                    is_reported = True  # another attempt would count the changed values twice
+                    await self._write_state(loads)
+            except CollectError as error:
+                if isinstance(error, Retryable) and error.code != "conflict":
+                    raise
+                if (half := len(commits) // 2) and not is_reported:
+                    await self.store_runs(commits[:half])
+                    await self.store_runs(commits[half:])
+                return
+            self.stored.update(commit for load in loads for commit in load.commits)
+            commits = later
+
+    async def _plan_loads(self, commits: Sequence[RunCommit]) -> tuple[list[_Load], list[RunCommit]]:
+        """Read and decide. Also returns the runs that must wait, because another one is the first in their table."""
+        db = self.db
+        targets = {_get_target(commit): commit for commit in commits}
+        names = sorted({name for _, name in targets})
+        await db.writer.mark_targets([name_target(self.schema, name) for name in names])
+        states = await StoredTargets(db, self.place).read_targets(targets, locks=True)
+        staging = [table for state in states.values() for table in state.staging]
+        tables = await db.catalog.describe_tables(self.schema, names + staging)
+        unknown = [name for name in tables if name not in self._created]
+        special = {*unknown} - await db.catalog.find_plain_tables(self.schema, unknown)
+        counted = {key[1] for key, state in states.items() if not _is_joining(targets[key], state)}
+        self._rows = Counter(await count_rows(db, self.schema, sorted(counted & tables.keys())))
+        loads: dict[Hashable, _Load] = {}
+        later = []
+        occupied = set()
+        for (task, name), state in states.items():
+            commit = targets[task, name]
+            table = tables.get(name)
+            kind = decide_write(commit, state, index_columns(db, table), self._rows[name])
+            shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
+            if name in occupied:
+                later.append(commit)
+            elif shape in loads:
+                loads[shape].commits.append(commit)
+            elif kind and tables.keys().isdisjoint(state.staging) and not (table and table.user_rows):
+                loads[shape] = load = _Load(self, commit, state, kind)
+                load.schemas.table = table
+                load.schemas.is_plain = name not in special
+                if not (table and state.has_other_writer):
+                    occupied.add(name)
+        return [*loads.values()], later
+
+    async def _prepare_load(self, load: _Load) -> bool:
+        """Return False if its rows or its table need the steps of a large run."""
+        name = load.name
+        catalog = self.db.catalog
+        replaces = load.kind is WriteKind.REPLACE
+        if not load.schemas.is_plain and (
+            await catalog.explain_missing_rollback(self.schema, name)
+            or (replaces and await catalog.read_triggers(self.schema, name))  # see `triggers`
+        ):
+            return False
+        if load.commits[0].run.key and self._rows[name] and (name, TableClaim.OPENED) not in load.claims:
+            load.claims[name, TableClaim.JOINED] = {""}
+        try:
+            await load.prepare_writes()
+            return not (replaces and await self._needs_new_types(load))
+        except (Permanent, RecordError, RecordsRefused) as error:
+            if len(load.commits) > 1 and error.code != "column":
+                raise
+            return False
+
+    async def _needs_new_types(self, load: _Load) -> bool:
+        """Check whether the task has created the table, and would create it in another way now."""
+        table = load.schemas.table
+        if table is None or load.name in self._created or not await load.writer.ownership.is_own_table(load.name):
+            return False
+        fresh = _Load(self, load.commits[0], StoredTarget(), load.kind)
+        await fresh.prepare_writes()
+        wanted = fresh.schemas
+        is_alike = len(table.columns) == len(wanted.columns) and table.primary_key == tuple(wanted.key)
+        return not (is_alike and all(map(self.db.editor.is_declared_as, table.columns.values(), wanted.columns)))
+
+    def _drop_orphans(self, loads: Iterable[_Load]) -> list[_Load]:
+        """Leave out the runs that must follow a declined one."""
+        kept: dict[RunCommit, _Load] = {}
+        for load in loads:
+            if all(parent in kept or parent in self.stored for parent in load.commits[0].after):
+                kept[load.commits[0]] = load
+        return [*kept.values()]
+
+    async def _create_tables(self, loads: Sequence[_Load]) -> bool:
+        """Create the missing tables. Returns False if that has ended the transaction."""
+        db = self.db
+        if not (missing := {load.name: load for load in loads if load.schemas.columns}):
+            return True
+        for load in {db.locate_table(self.schema, name)[0]: load for name, load in missing.items()}.values():
+            await load.schemas.ensure_schema(load.name)
+        spellings = Counter(name.casefold() for name in {*await db.catalog.list_tables(self.schema), *missing})
+        if any(spellings[name.casefold()] > 1 for name in missing):
+            raise Permanent("the names of two tables differ only in case", code="options")
+        if not db.transactional_ddl:
+            targets = StoredTargets(db, self.place)
+            for load in missing.values():
+                targets.add_claims(load.commits[0].run.task, load.claims, load.state.claims)
+            await targets.flush_rows()
+        async with db.queue_statements():
+            for name, load in missing.items():
+                wanted = load.schemas
+                await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
+                self._created.add(name)
+        if db.transactional_ddl:
+            tables = await db.catalog.describe_tables(self.schema, [*missing])
+            for name, load in missing.items():
+                load.schemas.table = tables[name]
+                await load.prepare_writes()
+        return db.transactional_ddl
+
+    async def _write_rows(self, loads: list[_Load]) -> list[_Load]:
+        """Return the loads that were written. Raises the error of the first row that the database refuses."""
+        db = self.db
+        filled = [load for load in loads if load.kind is WriteKind.REPLACE and self._rows[load.name]]
+        deletions = {
+            load: Deletion(
+                load.schemas.quote_table(load.name),
+                await load.schemas.find_foreign_keys(load.name, incoming=True),
+                EVERY_ROW,
+            )
+            for load in filled
+            if not load.schemas.is_plain
+        }
+        while key := await find_blocking_key(db, [*deletions.values()]):  # such a table must be updated in place
+            loads = self._drop_orphans(load for load in loads if load.schemas.quote_table(load.name) != key.parent)
+            deletions = {load: deletion for load, deletion in deletions.items() if load in loads}
+        await delete_together(db, [*deletions.values()])
+        async with db.queue_statements():
+            await db.writer.make_constraints_immediate()
+            for load in loads:
+                if load in filled and load not in deletions:
+                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}")
+                if refusals := await load.writer.write(load.writes, search=False):
+                    raise refusals[0].error
+        for name, load in {load.name: load for load in loads if not load.schemas.is_plain}.items():
+            await advance_sequences(db, load.schemas, name)
+        return loads
+
+    async def _write_state(self, loads: Sequence[_Load]) -> None:
+        targets = StoredTargets(self.db, self.place)
+        own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]
+        changed = {load.name for load in own if load.writes or load.kind is WriteKind.REPLACE}
+        rows = {**self._rows, **await count_rows(self.db, self.schema, sorted(changed))}
+        digested = {
+            load.name: columns
+            for load in own
+            if load.commits[0].needs_fingerprint
+            and (columns := load.writer.ownership.list_written_columns(load.name, load.schemas.table))
+        }
+        digests = await self.db.reader.digest_tables(self.schema, digested)
+        if published := [_get_target(load.commits[0]) for load in loads if load.state.published]:
+            await targets.forget_runs(published)
+        for load in loads:
+            load.writer.report_changed_values()
+            for commit in load.commits:
+                identity = commit.build_identity(digests.get(load.name, ""))
+                _add_state(targets, load, commit, identity, rows.get(load.name, 0))
+        await targets.flush_rows()
 
 
-async def _insert_receipts(db: Database, state: StateTables, target: str, receipts: Mapping[_Member, str]) -> None:
-    """Raise Permanent (code "refused") if another executor of one of these tasks has come first."""
-    rows = sorted((member.run.context.task, target, receipt) for member, receipt in receipts.items())
-    placeholders = ", ".join([f"({PLACEHOLDER}, {PLACEHOLDER}, {PLACEHOLDER})"] * len(rows))
-    statement = f"INSERT INTO {state.quoted_names[IDENTITIES]} (task, target, identity) VALUES {placeholders}"
-    await db.execute(statement, *itertools.chain.from_iterable(rows))
+def _describe_shape(commit: RunCommit) -> Hashable:
+    """Return what is equal for the runs whose records one writer can take together."""
+    fields = frozenset(field for batch in commit.batches for field in list_batch_fields(batch))
+    schemas = frozenset((batch.schema, bool(batch.records)) for batch in commit.batches)
+    return commit.plugin.options.table, fields, schemas, commit.shard.reports_deletes, *commit.run.key
 
 
-def _build_receipt(member: _Member, fields: list[str]) -> Receipt:
-    run = member.run
-    context = member.run.context
-    shards = {context.shard: (run.position, len(member.records))} | ({"plan": (run.plan, 0)} if run.plan else {})
-    return Receipt(run.identity, context.generation, context.run, shards, fields)
+def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity: str, rows: int) -> None:
+    """Add the state of a published run. `rows`: those that its table has afterwards."""
+    run = commit.run
+    name = load.name
+    shards = {commit.shard.shard: Checkpoint(commit.to.position, run.records, commit.to.max_cursor)}
+    if (plan := commit.build_plan()) is not None:
+        shards["plan"] = Checkpoint(plan, 0)
+    if load.kind is WriteKind.JOIN:
+        ends = {shard: (end.position, end.committed_records or 0) for shard, end in shards.items()}
+        fields = sorted(load.claims.get((name, TableClaim.WROTE), ()))
+        targets.add_compact_state((run.task, name), CompactState(identity, run.generation, run.run, ends, fields))
+        targets.add_row(TABLES, COMPACT_TASKS, name, "", name, "")
+        return
+    targets.add_row(IDENTITIES, run.task, name, identity, is_new=not load.state.history.identity)
+    targets.add_run((run.task, name), (run.generation, run.run), shards, is_first=not load.state.published)
+    targets.add_row(COUNTS, run.task, name, name, rows)
+    load.claims |= {(name, claim): {""} for claim in (TableClaim.OPENED, TableClaim.PUBLISHED)}
+    targets.add_claims(run.task, load.claims, load.state.claims)

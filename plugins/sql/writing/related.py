@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from collect_node.plugin import Permanent, PluginContext, RunSummary
 from collect_node.plugin.tables import OnDelete
 from plugins.capabilities import References
-from plugins.sql.database import Database
+from plugins.sql.database import MAX_GROUP_TABLES, Database
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.ownership import TableOwnership
@@ -23,15 +23,23 @@ from plugins.sql.writing.triggers import find_written_tables, move_past_triggers
 from plugins.sql.writing.verify import SqlVerifier
 
 
-async def find_references(db: Database, schemas: SchemaManager, name: str) -> References:
-    """Describe how a table, which may be missing, is connected to others."""
-    place = schemas.quote_table(name)
-    if await schemas.describe_table(name) is None:
-        return References(place=place)
+async def find_references(db: Database, schemas: SchemaManager, names: Sequence[str]) -> dict[str, References]:
+    """Describe how some tables, which may be missing, are connected to others."""
+    references = {name: References(place=schemas.quote_table(name), short_name=strip_schema(name)) for name in names}
+    for start in range(0, len(names), MAX_GROUP_TABLES):
+        group = names[start : start + MAX_GROUP_TABLES]
+        async with db.combine_statements():
+            plain = await db.catalog.find_plain_tables(schemas.schema, group)
+            for name in await db.catalog.describe_tables(schemas.schema, sorted({*group} - plain)):
+                references[name] = await _read_references(db, schemas, name)
+    return references
+
+
+async def _read_references(db: Database, schemas: SchemaManager, name: str) -> References:
     keys = await schemas.find_foreign_keys(name, incoming=False)
     triggers = await db.catalog.read_triggers(schemas.schema, name)
     return References(
-        place=place,
+        place=schemas.quote_table(name),
         parents=[key.parent for key in keys],
         has_triggers=bool(triggers),
         short_name=strip_schema(name),

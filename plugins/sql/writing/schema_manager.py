@@ -58,12 +58,11 @@ class SchemaManager:
         db: Database,
         context: PluginContext,
         *,
-        may_alter: bool = True,
         declarations: dict[str, str | None] | None = None,
     ) -> None:
         self._db = db
         self.context = context
-        self.may_alter = may_alter
+        self.may_alter = True
         self.schema: str | None = context.options.schema
         self.site = context.site
         self.own_rows = SqlCondition(f"{db.quote_name(SITE)} = {PLACEHOLDER}", (self.site,)) if self.site else EVERY_ROW
@@ -72,10 +71,6 @@ class SchemaManager:
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
         self._declarations = {} if declarations is None else declarations
-
-    def use_database(self, db: Database) -> None:
-        """Continue on another connection, with the descriptions that are cached."""
-        self._db = db
 
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)

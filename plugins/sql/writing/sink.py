@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -26,7 +26,6 @@ from collect_node.plugin import (
     Erasable,
     Erasure,
     Field,
-    FirstRun,
     Flushable,
     Permanent,
     Position,
@@ -61,16 +60,14 @@ from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.capabilities import (
     AcceptsEncodedRows,
     AltersMirrors,
-    CommitsAndPublishes,
-    CommitsFirstRun,
-    CommitsSmallRuns,
+    CommitsGroups,
     HasReferences,
     InspectedTable,
     ListsCopies,
     ReadsDefinitions,
     References,
+    RunCommit,
     RunsSql,
-    SmallRun,
 )
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
@@ -84,17 +81,15 @@ from plugins.sql.connection import (
 from plugins.sql.database import MAX_GROUP_TABLES, Database
 from plugins.sql.state_place import locate_state
 from plugins.sql.url import Dialect
-from plugins.sql.writing import small_tables
-from plugins.sql.writing.group_commit import commit_in_group
+from plugins.sql.writing import contents
+from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.mirror import Mirror
 from plugins.sql.writing.moves import RowMover
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
-from plugins.sql.writing.receipts import expand_receipt, is_receipt
 from plugins.sql.writing.related import RelatedTables, find_references
 from plugins.sql.writing.schema_manager import SchemaManager
-from plugins.sql.writing.single_commit import commit_and_publish
 from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
@@ -107,7 +102,7 @@ from plugins.sql.writing.state import (
     TARGETS,
     StateTables,
 )
-from plugins.sql.writing.table_states import StoredTargets
+from plugins.sql.writing.table_states import COMPACT_TASKS, StoredTargets, expand_state, is_compact
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite
@@ -175,9 +170,7 @@ class SqlSink(
     AltersMirrors,
     RunsSql,
     HasReferences,
-    CommitsAndPublishes,
-    CommitsFirstRun,
-    CommitsSmallRuns,
+    CommitsGroups,
     AcceptsEncodedRows,
     ReadsDefinitions,
     ListsCopies,
@@ -190,7 +183,6 @@ class SqlSink(
     stages_runs = separates_sites = True
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = typed = mirrors_changes = removes_rows = True
-    first_run_modes = frozenset({"upsert"})
     stream_options = ("table",)
     _writer: ShardWriter
 
@@ -201,8 +193,6 @@ class SqlSink(
         self._names = DestinationNames()
         self._admitted: set[str] = set()
         self._count = self._bulk_count = self._size = 0
-        self._announced = False
-        """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
         self._expects_new_keys = False
         """This is the first run of an upsert, and the table has not had any of the keys so far."""
 
@@ -302,7 +292,6 @@ class SqlSink(
         size = self._writer.validate_batch(batch)
         if batch.schema.fields and not batch.records and (batch.start == batch.end or batch.change):
             await self._writer.create_empty_table(name, batch.schema)
-            self._announced = self._status == STAGED
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
         self._count += 0 if batch.removes else len(batch.records)
         limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
@@ -370,35 +359,19 @@ class SqlSink(
                 self._writer.report_changed_values()
                 return
 
-    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
-        """Write into the user's table itself, if the run deletes no rows and the table can stay as it is."""
-        deletes = run.replaces and (self._status == STAGED or self._sweeps_rows)
-        if deletes or self._announced or self._context.changes or STREAM_PLACEHOLDER in self.options.table:
-            return False
-        publisher = await self._create_publisher(run)
-        if not await commit_and_publish(self._writer, publisher, self._pending, to):
-            return False
-        self._clear_pending_records()
-        return True
+    async def commit_many(self, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        db = await self._ensure_connected(COMPACT_TASKS)
+        await db.writer.enforce_constraints()
+        group = GroupCommit(db, self._state.place, self.options.schema)
+        await group.store_runs([commit for commit in commits if commit.plugin.options.schema == group.schema])
+        return group.stored
 
-    async def commit_first_run(self, run: FirstRun) -> bool:
-        simple = not self._sweeps_rows and STREAM_PLACEHOLDER not in self.options.table
-        return simple and await commit_in_group(self.context, run)
-
-    @classmethod
-    async def commit_small_runs(cls, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
-        by_sink = {run.sink: run for run in runs}
-        stored: dict[SmallRun, Position] = {}
-        for sinks in _group_sinks([*by_sink]):
-            stored |= await sinks[0].commit_group([by_sink[sink] for sink in sinks])
-        return stored
-
-    async def commit_group(self, runs: Sequence[SmallRun]) -> Mapping[SmallRun, Position]:
-        """Do what `commit_small_runs` does, for runs whose sinks differ from this one only in their table."""
-        if self._sweeps_rows:
-            return {}
-        db = await self._ensure_connected(runs[0].context.task)
-        return await small_tables.commit_small_runs(db, self._state.place, runs)
+    async def list_references(self, tables: Sequence[str]) -> Mapping[str, References]:
+        db = await connect_database(self.context, target=name_target(self.options.schema, self.options.table))
+        try:
+            return await find_references(db, SchemaManager(db, self.context), tables)
+        finally:
+            await db.close()
 
     @classmethod
     async def inspect_sinks(
@@ -408,7 +381,7 @@ class SqlSink(
         for group in _group_sinks(sinks):
             names = [sink.options.table for sink in group]
             with contextlib.suppress(Permanent):  # the table concerned reports it
-                tables = await small_tables.inspect_tables(group[0].context, task, names, needs_fingerprint)
+                tables = await contents.inspect_tables(group[0].context, task, names, needs_fingerprint)
                 inspected |= zip(group, map(tables.get, names), strict=True)
         return [*map(inspected.get, sinks)]
 
@@ -427,7 +400,8 @@ class SqlSink(
         return options.parsed_url.dialect.case_sensitive
 
     async def find_references(self, task: str) -> References:
-        return await find_references(await self._ensure_connected(task), self._schemas, self.options.table)
+        name = self.options.table
+        return (await find_references(await self._ensure_connected(task), self._schemas, [name]))[name]
 
     async def read_definitions(self) -> Definitions:
         table = None if STREAM_PLACEHOLDER in self.options.table else self.options.table
@@ -441,7 +415,7 @@ class SqlSink(
         db = await connect_sink_reader(self.context)
         try:
             async with db.transaction(read_only=True):
-                return await StoredTargets(db, await locate_state(db, self.options.schema), task).list_targets()
+                return await StoredTargets(db, await locate_state(db, self.options.schema)).list_targets(task)
         finally:
             await db.close()
 
@@ -559,7 +533,7 @@ class SqlSink(
     async def write_identity(self, task: str, identity: str) -> None:
         async with (await self._ensure_connected(task)).transaction():
             await self._state.upsert_row(IDENTITIES, {})  # so that there is a row to lock
-            await expand_receipt(self._ownership, self.options.table)
+            await expand_state(self._ownership, self.options.table)
             await self._state.upsert_row(IDENTITIES, {"identity": identity})
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
@@ -655,8 +629,8 @@ class SqlSink(
     async def _load_history(self, db: Database) -> None:
         async with db.combine_statements():
             self._history = await self._verifier.read_history()
-            if is_receipt(self._history.identity):
-                await expand_receipt(self._ownership, self.options.table)
+            if is_compact(self._history.identity):
+                await expand_state(self._ownership, self.options.table)
                 self._history = await self._verifier.read_history()
 
     async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:

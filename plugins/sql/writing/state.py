@@ -11,7 +11,7 @@ So records and position are stored in one transaction, and each record exactly o
                          until they are published; "": the run writes into the user's table itself
     _collect_counts      (task, target, name): how many rows a table must at least have; see `verify`
     _collect_identities  (task, target): the identity of the task, which tells it from others with the same name; or
-                         a receipt, which stands for all state of a small task; see `receipts`
+                         the whole state of a small task; see `table_states`
 
 Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
 """

@@ -1,122 +1,214 @@
-"""Reads and writes the state of many targets of one task at once, for `plugins.sql.writing.small_tables`.
+"""Reads and writes the state of many targets at once. Their number does not change the number of statements.
 
-Only two states of a target are understood here. It is *new* if no task has left any trace of it. It is *settled* if the
-task has published its last run there, has begun no other since, and shares the table with nobody. All other targets are
-left out, and take the usual steps one by one.
+A target is *settled* if no run has unpublished state there, which includes a target that is new. All others are left
+out, because a run that has begun must continue in the steps of `plugins.sql.writing.sink`.
+
+Most tasks that upsert into a shared table run only once. Such a task stores a `CompactState` in the place of its
+identity, which stands for a dozen rows. These are written when the task returns: to repeat a run whose report was
+lost, to run again, or to erase records. It is never deleted, because the database cannot know that the mesh has
+recorded the run.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Position, SinkHistory
+from collect_node.plugin import Checkpoint, SinkHistory
+from collect_node.plugin.runs import encode_position
 from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
-from plugins.sql.writing.ownership import Claims, TableClaim
-from plugins.sql.writing.state import CLAIMS_TABLE, COUNTS, IDENTITIES, POSITIONS, TABLES, TARGETS
+from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
+from plugins.sql.writing.state import CLAIMS_TABLE, COUNTS, IDENTITIES, POSITIONS, PUBLISHED, TABLES, TARGETS
+
+Target = tuple[str, str]
+"""A task and the name of its table."""
+COMPACT_PREFIX = "receipt:"
+COMPACT_TASKS = "(several tasks)"
+"""Stands for the tasks with a `CompactState` in `TABLES`, so that no other task takes the table for its own."""
+_COLUMNS = {
+    IDENTITIES: ("task target", "identity"),
+    TARGETS: ("task target", "generation run published_generation published"),
+    POSITIONS: ("task target run shard", "position records high published"),
+    TABLES: ("task target run name", "staging"),
+    COUNTS: ("task target name", "min_rows"),
+    CLAIMS_TABLE: ("task name claim field", ""),
+}
+"""The primary key of each state table, and its other columns."""
+
+
+class CompactState(msgspec.Struct, frozen=True, array_like=True):
+    """The state after a first upsert. `shards`: the position and the records of each. `fields`: the written columns."""
+
+    identity: str
+    generation: int
+    run: str
+    shards: dict[str, tuple[Any, int]]
+    fields: list[str]
 
 
 @dataclasses.dataclass
 class StoredTarget:
-    """A new or settled target. `staging`, `plan`: those of its last run. `min_rows`: see `COUNTS`."""
+    """A settled target.
+
+    `staging`: the staging tables that its runs have named. `min_rows`: see `COUNTS`. `has_other_writer`: another task
+    fills the table too.
+    """
 
     history: SinkHistory = dataclasses.field(default_factory=SinkHistory)
     claims: Claims = dataclasses.field(default_factory=dict)
-    staging: str = ""
+    staging: Sequence[str] = ()
     min_rows: int | None = None
-    plan: Position = None
+    has_other_writer: bool = False
 
     @property
     def published(self) -> tuple[int, str] | None:
-        """The generation and the id of its last run. None if it is new."""
+        """The generation and the id of its last run."""
         return (self.history.generation, self.history.run) if self.history.run else None
+
+    def is_shared(self, name: str) -> bool:
+        """See `TableOwnership.is_table_shared`."""
+        return self.has_other_writer or (name, TableClaim.JOINED) in self.claims
 
 
 @dataclasses.dataclass
 class StoredTargets:
-    """The state tables of one task. A target is the name of one table. All methods need a transaction."""
+    """The state tables of one schema. The methods `add_*` collect rows for `flush_rows`. It needs a transaction."""
 
     db: Database
     place: StatePlace
-    task: str
+    _rows: dict[tuple[str, bool], set[tuple[Any, ...]]] = dataclasses.field(default_factory=dict)
 
-    async def list_targets(self) -> list[str]:
-        """List all targets of the task, whatever their state."""
+    async def list_targets(self, task: str) -> list[str]:
+        """List all targets of a task, whatever their state."""
         if not await self.place.has_table(self.db, TARGETS):
             return []
         statement = f"SELECT target FROM {self.place.quote_table(self.db, TARGETS)} WHERE task = {PLACEHOLDER}"
-        return [target for (target,) in await self.db.fetch_rows(statement, self.task)]
+        return [target for (target,) in await self.db.fetch_rows(statement, task)]
 
-    async def read_targets(self, names: Sequence[str], *, locks: bool) -> dict[str, StoredTarget]:
-        """Return the targets that are new or settled. `locks`: no other run can open a settled one meanwhile."""
-        ending = f" ORDER BY target{self.db.for_update}" if locks else ""
+    async def read_targets(self, keys: Collection[Target], *, locks: bool) -> dict[Target, StoredTarget]:
+        """Return the settled targets. `locks`: no run can open a published one, and no erasure can change it."""
+        lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
-        targets = await self._select_own(TARGETS, "target", columns, names, ending)
-        identities = await self._select_own(IDENTITIES, "target", "identity", names)
-        runs = await self._select_own(POSITIONS, "target", "run, shard, position", names)
-        counts = await self._select_own(COUNTS, "target", "min_rows", names)
-        claims = await self._select_own(CLAIMS_TABLE, "name", "claim, field", names)
-        listed = f"SELECT name, task, target, run, staging FROM {self.place.quote_table(self.db, TABLES)}"
-        writers = group_rows(await self.db.fetch_rows(f"{listed} WHERE name IN ({_list_placeholders(names)})", *names))
+        targets = await self._select_rows(TARGETS, columns, keys, lock)
+        known = [*targets]
+        positions = await self._select_rows(POSITIONS, "run, published", known, " AND position IS NOT NULL")
+        counts = await self._select_rows(COUNTS, "min_rows", known, lock)
+        staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
+        identities = await self._select_rows(IDENTITIES, "identity", keys)
+        claims = await self._select_rows(CLAIMS_TABLE, "claim, field", keys)
+        writers = await self._select_writers({name for _, name in keys})
         states = {}
-        for name in names:
-            state = StoredTarget()
-            for claim, field in claims[name]:
-                state.claims.setdefault((name, claim), set()).add(field)
-            if not (targets[name] or identities[name] or runs[name] or writers[name]):
-                states[name] = state
-            elif self._is_settled(name, targets[name], runs[name], writers[name]) and _is_sole_owner(name, state):
-                generation, run, *_ = targets[name][0]
-                identity = identities[name][0][0] if identities[name] else ""
-                state.history = SinkHistory(identity=identity or "", generation=generation, run=run)
-                state.staging = writers[name][0][-1]
-                state.min_rows = counts[name][0][0] if counts[name] else None
-                plans = [position for _, shard, position in runs[name] if shard == "plan" and position]
-                state.plan = msgspec.json.decode(plans[0]) if plans else None
-                states[name] = state
+        for key in keys:
+            task, name = key
+            [(*opened, generation, run, state_format)] = targets[key] or [(None, None, 0, "", STATE_FORMAT)]
+            [(identity,)] = identities[key] or [("",)]
+            is_published = opened in ([None, None], [generation, run]) and {*positions[key]} <= {(run, PUBLISHED)}
+            is_readable = state_format == STATE_FORMAT and not is_compact(identity)
+            if is_published and is_readable and all(target == name for target, *_ in writers[name]):
+                states[key] = StoredTarget(
+                    SinkHistory(identity=identity or "", generation=generation or 0, run=run or ""),
+                    {(name, kind): {field for (field,) in rows} for kind, rows in group_rows(claims[key]).items()},
+                    staging=[table for (table,) in staging[key]],
+                    min_rows=counts[key][0][0] if counts[key] else None,
+                    has_other_writer=any({*tasks} != {task} for _, *tasks in writers[name]),
+                )
         return states
 
-    def _is_settled(self, name: str, targets: list[Row], runs: list[Row], writers: list[Row]) -> bool:
-        if not targets:
-            return False
-        generation, run, *published, state_format = targets[0]
-        is_published = bool(run) and published == [generation, run] and state_format == STATE_FORMAT
-        is_alone = [row[:3] for row in writers] == [(self.task, name, run)]
-        return is_published and is_alone and all(other == run for other, *_ in runs)
-
-    async def _select_own(
-        self, table: str, key: str, columns: str, names: Sequence[str], ending: str = ""
-    ) -> Mapping[str, list[Row]]:
+    async def _select_writers(self, names: Collection[str]) -> Mapping[str, list[Row]]:
+        """For each table, select the targets that fill it, each with the first and the last of its tasks."""
         statement = (
-            f"SELECT {key}, {columns} FROM {self.place.quote_table(self.db, table)} {_match_names(key, names)}{ending}"
+            f"SELECT name, target, min(task), max(task) FROM {self.place.quote_table(self.db, TABLES)} "
+            f"WHERE name IN ({_list_placeholders(names)}) GROUP BY name, target"
         )
-        return group_rows(await self.db.fetch_rows(statement, self.task, *names))
+        return group_rows(await self.db.fetch_rows(statement, *names))
 
-    async def insert_rows(self, table: str, rows: Sequence[Mapping[str, Any]], *, key: Sequence[str] = ()) -> None:
-        """Insert rows of the task. With a `key`, the primary key without `task`, update those that exist."""
-        if rows:
-            columns = {"task": [self.task] * len(rows)} | {field: [row[field] for row in rows] for field in rows[0]}
-            on_conflict = self.db.writer.build_upsert_clause([*columns], ["task", *key]) if key else ""
-            await self.db.writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
+    async def _select_rows(
+        self, table: str, columns: str, keys: Collection[Target], ending: str = ""
+    ) -> Mapping[Target, list[Row]]:
+        selected = defaultdict[Target, list[Row]](list)
+        if keys:
+            rows, values = self._match_targets(table, keys)
+            statement = f"SELECT task, {_get_target_column(table)}, {columns} {rows}{ending}"
+            for task, name, *row in await self.db.fetch_rows(statement, *values):
+                selected[task, name].append(tuple(row))
+        return selected
 
-    async def forget_runs(self, names: Sequence[str]) -> None:
-        """Delete the positions and the tables of the last runs of settled targets."""
-        for table in (POSITIONS, TABLES) if names else ():
-            statement = f"DELETE FROM {self.place.quote_table(self.db, table)} {_match_names('target', names)}"
-            await self.db.execute(statement, self.task, *names)
+    def _match_targets(self, table: str, keys: Collection[Target]) -> tuple[str, list[str]]:
+        """Build FROM and WHERE, with their values, for targets that have either one task or one table."""
+        tasks, names = map(set, zip(*keys, strict=True))
+        assert 1 in (len(tasks), len(names))
+        where = (
+            f"task IN ({_list_placeholders(tasks)}) AND {_get_target_column(table)} IN ({_list_placeholders(names)})"
+        )
+        return f"FROM {self.place.quote_table(self.db, table)} WHERE {where}", [*tasks, *names]
+
+    async def forget_runs(self, keys: Collection[Target]) -> None:
+        """Delete what `SqlPublisher.drop_leftovers` would of the earlier runs of settled targets."""
+        for table, condition in ((POSITIONS, " AND position IS NOT NULL"), (TABLES, "")):
+            rows, values = self._match_targets(table, keys)
+            await self.db.execute(f"DELETE {rows}{condition}", *values)
+
+    def add_row(self, table: str, *row: Any, is_new: bool = False) -> None:
+        """`is_new`: the database must refuse the row if another executor has stored one with its key meanwhile."""
+        self._rows.setdefault((table, is_new), set()).add(row)
+
+    def add_run(self, key: Target, run: tuple[int, str], shards: Mapping[str, Checkpoint], *, is_first: bool) -> None:
+        """Add the rows of a published run. `run`: its generation and its id."""
+        self.add_row(TARGETS, *key, *run, *run, is_new=is_first)
+        self.add_row(TABLES, *key, run[1], key[1], "")
+        for shard, end in shards.items():
+            checkpoint = (encode_position(end.position), end.committed_records, encode_position(end.max_cursor))
+            self.add_row(POSITIONS, *key, run[1], shard, *checkpoint, PUBLISHED)
+
+    def add_claims(self, task: str, claims: Claims, stored: Claims) -> None:
+        for (name, claim), fields in claims.items():
+            for field in fields - stored.get((name, claim), set()):
+                self.add_row(CLAIMS_TABLE, task, name, str(claim), field)
+
+    def add_compact_state(self, key: Target, state: CompactState) -> None:
+        encoded = COMPACT_PREFIX + msgspec.json.encode(state, order="deterministic").decode()
+        self.add_row(IDENTITIES, *key, encoded, is_new=True)
+
+    async def flush_rows(self) -> None:
+        """Write the added rows. They are sorted, so that two transactions lock them in the same order."""
+        writer = self.db.writer
+        async with self.db.queue_statements():
+            for (table, is_new), rows in self._rows.items():
+                key, others = map(str.split, _COLUMNS[table])
+                columns = dict(zip(key + others, map(list, zip(*sorted(rows), strict=True)), strict=True))
+                on_conflict = "" if is_new else writer.build_upsert_clause(key + others, key)
+                await writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
 
 
-def _is_sole_owner(name: str, state: StoredTarget) -> bool:
-    return (name, TableClaim.PUBLISHED) in state.claims and (name, TableClaim.JOINED) not in state.claims
+def is_compact(identity: str | None) -> bool:
+    return (identity or "").startswith(COMPACT_PREFIX)
 
 
-def _match_names(key: str, names: Collection[str]) -> str:
-    return f"WHERE task = {PLACEHOLDER} AND {key} IN ({_list_placeholders(names)})"
+async def expand_state(ownership: TableOwnership, name: str) -> None:
+    """Replace the task's `CompactState`, if it has one. Its row stays locked until the transaction ends."""
+    async with ownership.db.transaction():
+        for (identity,) in await ownership.state.select_rows(IDENTITIES, "identity", ownership.db.for_update):
+            if is_compact(identity):
+                state = msgspec.json.decode(identity.removeprefix(COMPACT_PREFIX), type=CompactState)
+                targets = StoredTargets(ownership.db, ownership.state.place)
+                shards = {shard: Checkpoint(*end) for shard, end in state.shards.items()}
+                targets.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
+                targets.add_row(IDENTITIES, ownership.task, name, state.identity)
+                await targets.flush_rows()
+                for claim in (TableClaim.OPENED, TableClaim.JOINED, TableClaim.PUBLISHED):
+                    await ownership.add_claim(name, claim)
+                await ownership.add_claim(name, TableClaim.WROTE, state.fields)
+                await ownership.refresh_claims()
 
 
-def _list_placeholders(names: Collection[str]) -> str:
-    return ", ".join(PLACEHOLDER * len(names))
+def _get_target_column(table: str) -> str:
+    return "name" if table == CLAIMS_TABLE else "target"
+
+
+def _list_placeholders(values: Collection[str]) -> str:
+    return ", ".join(PLACEHOLDER * len(values))

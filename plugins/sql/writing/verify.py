@@ -17,7 +17,7 @@ from collect_node.plugin import Position, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.state_format import STATE_FORMAT
 from collect_node.plurals import format_count
-from plugins.sql.database import PLACEHOLDER
+from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import (
     COUNTS,
@@ -150,3 +150,14 @@ class SqlVerifier(SinkPart):
                 f"DELETE FROM {table} WHERE {self.db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
             )
         await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)
+
+
+async def count_rows(db: Database, schema: str | None, names: Sequence[str]) -> dict[str, int]:
+    """Count up to `MAX_VERIFIED_ROWS` rows of each table, in one statement."""
+    counts = [
+        f"SELECT {index}, COUNT(*) FROM (SELECT 1 AS one FROM {db.quote_table(schema, name)} "
+        f"LIMIT {MAX_VERIFIED_ROWS}) AS first_rows"
+        for index, name in enumerate(names)
+    ]
+    rows = await db.fetch_rows(" UNION ALL ".join(counts)) if counts else ()
+    return {names[index]: int(count) for index, count in rows}

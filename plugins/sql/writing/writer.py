@@ -154,12 +154,6 @@ class ShardWriter(SinkPart):
         self._fitter = TableFitter(self.db, self.state, self.schemas, self.ownership)
         self._changed_values = Counter[tuple[str, str]]()
 
-    def bypass_staging(self) -> "ShardWriter":
-        """Return a writer that fills the user's tables itself. It knows the destinations that are open."""
-        writer = dataclasses.replace(self, staged=False)
-        writer._destinations = {name: Destination(name) for name in self._destinations}  # noqa: SLF001 -- our copy
-        return writer
-
     def validate_batch(self, batch: Batch) -> int:
         """Return the approximate size of the records. Raises RecordError if no table can hold one.
 

@@ -22,7 +22,7 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
-from node.execution.jobs import first_run
+from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
@@ -200,7 +200,7 @@ async def test_a_changed_table_is_noticed(worker: Worker) -> None:
 
 
 async def test_a_larger_run_continues_without_reading_again(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(first_run, "MAX_RECORDS", 3)
+    monkeypatch.setattr(small_runs, "MAX_RECORDS", 3)
     report = await worker.run("t", [{"id": 1}, {"id": None}], [{"id": 2, "n": -1}, {"id": 3}], [{"id": 4}])
     assert (count_stored(report), report.counts.dead, PagesSource.reads) == (3, 2, ["t"])
     assert worker.select("SELECT id FROM writes") == [(0,), (1,), (3,), (4,)]

@@ -465,11 +465,10 @@ async def test_a_zero_date_in_a_required_column_costs_no_row(pg: Loader) -> None
     assert pg.run_sql("SELECT * FROM t") == [(None,)]
 
 
-async def test_an_empty_stream_gets_its_table_although_it_has_one_commit(db: Loader) -> None:
+async def test_an_empty_stream_gets_its_table_without_a_commit(db: Loader) -> None:
     sink = await db.open_sink()
     await sink.write(Batch("s", [], None, None, schema=SWAP_SCHEMA))
-    if not await sink.commit_and_publish(Checkpoint(), RunSummary(task="t", run=db.context.run, shards=("0",))):
-        await db.publish(sink, "0")
+    await db.publish(sink, "0")
     await sink.shutdown()
     assert {*db.read_columns()} == {"id", "v"}
 

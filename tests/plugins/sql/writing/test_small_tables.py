@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import random
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,12 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from plugins.capabilities import RunCommit
 from plugins.registry import Registry
+from plugins.sql.database import Database
 from plugins.sql.reading.scan import PAGE_ROWS
 from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.sink import SqlSink
 from tests.node.execution.conftest import job
 from tests.plugins.databases import Session, open_session, query_file, shared
@@ -63,10 +67,11 @@ class Route:
     def read_sink(self, names: list[str] = TABLES) -> list[list[tuple[Any, ...]]]:
         return [[*map(tuple, self.sink.run(f"SELECT id, n, note FROM {name} ORDER BY id"))] for name in names]
 
-    async def plan_run(self, run: str, task: str = "task") -> JobReport:
+    async def plan_run(self, run: str, task: str = "task", mode: str = "") -> JobReport:
         source = {"plugin": "sql", "path": "input.db", "schema": "main"}
         sink = {"plugin": "sql", "url": self.sink.url, "table": "{stream}"}
-        plan = job(source, sink, key=JobKey(task, run, "plan", ""), past=TaskPast((1,), task), replaces=True)
+        options: dict[str, Any] = {"mode": mode, "key": ["id"] * (mode == "upsert")} if mode else {}
+        plan = job(source, sink | options, key=JobKey(task, run, "plan", ""), past=TaskPast((1,), task), replaces=True)
         reports: list[JobReport] = []
         await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run()
         assert reports[-1].state == "planned", reports[-1].error
@@ -166,3 +171,94 @@ async def test_the_tables_of_another_task_stay(route: Route) -> None:
     report = await route.plan_run("2-run", task="other")
     assert [stream.status for stream in report.stream_plans] == ["failed"] * len(TABLES)
     assert route.read_sink() == before
+
+
+@pytest.mark.campaign("*duckdb*")
+async def test_prepared_tables_with_foreign_keys_are_one_group(route: Route) -> None:
+    """Each table refers to the next one. A refused row keeps its table and the children of that table out."""
+    for number, name in reversed([*enumerate(TABLES)]):
+        parent = f", FOREIGN KEY (id) REFERENCES t{number + 1} (id)" * (name != TABLES[-1])
+        route.sink.run(f"CREATE TABLE {name} (id bigint PRIMARY KEY, n bigint CHECK (n >= 0), note text{parent})")
+    for run, count in (("1-run", 3), ("2-run", 2))[: 1 if route.sink.url.startswith("duckdb") else 2]:
+        for name in TABLES:
+            route.fill_table(name, count)
+        assert [*count_copied(await route.plan_run(run))] == TABLES
+        assert route.read_sink() == route.read_source()
+    before = route.read_sink()
+    route.source.executescript(";".join(f"UPDATE {name} SET n = {-1 if name == 't2' else 1}" for name in TABLES))
+    assert [*count_copied(await route.plan_run("3-run", mode="upsert"))] == TABLES[3:]
+    assert route.read_sink() == [*before[:3], *route.read_source(TABLES[3:])]
+
+
+@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+async def test_a_group_leaves_triggers_and_referring_rows_to_the_shards(route: Route) -> None:
+    for name in TABLES:
+        route.fill_table(name, 1)
+    await route.plan_run("1-run")
+    route.sink.run("CREATE TRIGGER copies AFTER INSERT ON t0 BEGIN UPDATE t2 SET n = 0; END")
+    route.sink.run("CREATE TABLE mine (id REFERENCES t1 (id) ON DELETE CASCADE)")
+    route.sink.run("INSERT INTO mine VALUES (0)")
+    assert [*count_copied(await route.plan_run("2-run"))] == TABLES[3:]
+    assert len(route.sink.run("SELECT * FROM mine")) == 1
+
+
+class Killed(BaseException):
+    """Ends a commit without any handling of errors. The database rolls back, as it does for a dead client."""
+
+
+@contextlib.contextmanager
+def kill_after(db: Database, step: int) -> Iterator[list[str]]:
+    """End the block after this many calls to the database. Yields the names of the calls."""
+    calls: list[str] = []
+
+    def count_calls(method: Callable[..., Any]) -> Callable[..., Any]:
+        async def call(*arguments: Any, **options: Any) -> Any:
+            result = await method(*arguments, **options)
+            if db._in_block:
+                calls.append(method.__name__)
+                if len(calls) == step:
+                    raise Killed
+            return result
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Killed):
+        for owner, name in ((db, "execute"), (db, "fetch_rows"), (db.writer, "insert_rows")):
+            patch.setattr(owner, name, count_calls(getattr(owner, name)))
+        yield calls
+
+
+@pytest.mark.parametrize("mode", ["replace", "append", "upsert"])
+@pytest.mark.campaign("*duckdb*", "*mariadb*", "postgresql-append", "sqlite-replace", "*-upsert")
+async def test_a_kill_at_each_step_stores_all_tables_or_none(
+    route: Route, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last kill follows the commit, so that the job must find its rows. MySQL may leave new tables empty."""
+    store_runs = GroupCommit.store_runs
+    seen = []
+
+    def read_table(name: str) -> list[tuple[Any, ...]]:
+        with contextlib.suppress(Exception):  # it is missing
+            return route.read_sink([name])[0]
+        return []
+
+    async def store_until_killed(group: GroupCommit, commits: Sequence[RunCommit]) -> None:
+        for step in itertools.count(1) if commits else ():
+            attempt = GroupCommit(group.db, group.place, group.schema)
+            with kill_after(group.db, step) as calls:
+                await store_runs(attempt, commits)
+            if attempt.stored or len(calls) < step:
+                return
+            seen.append([*map(read_table, TABLES)])
+
+    monkeypatch.setattr(GroupCommit, "store_runs", store_until_killed)
+    for run in ("1-run", "2-run"):
+        before = [*map(read_table, TABLES)]
+        for name in TABLES:
+            route.fill_table(name, 2)
+        seen.clear()
+        assert count_copied(await route.plan_run(run, mode=mode)) == dict.fromkeys(TABLES, 2)
+        assert len(seen) > len(TABLES)
+        assert all(tables == before for tables in seen)
+        for old, new, stored in zip(before, route.read_source(), route.read_sink(), strict=True):
+            assert sorted(stored) == sorted(new + old * (mode == "append"))

@@ -1,0 +1,289 @@
+"""Stores and publishes a small run with one `RunCommit`, in a transaction that it may share with other runs.
+
+The ordinary pipeline reads and transforms the run, but its batches wait in memory until the source has ended. If there
+are too many, if a commit is due, or if the sink declines, the sink is checked and opened after all, and gets the
+batches as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
+this one starts over as after any `PositionMoved`.
+
+A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
+decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Checkpoint, CollectError, PositionMoved, Sink, Source
+from node.core.protocol.jobs import FixedPlan, JobCounts
+from node.execution.checks.checklist import check_finished_run
+from node.execution.checks.subjects import FinishedRun
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.facts import JobFacts
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
+from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.sink_check import (
+    accepts_history,
+    encode_published_identity,
+    needs_fingerprint,
+    recover_sink_bindings,
+)
+from node.execution.pipeline.sinks import ShardSinks
+from node.execution.pipeline.source import CreateSource
+from node.execution.stages.assembly import build_pipeline
+from node.spec.effective import deletes_rows
+from node.spec.streams import has_placeholder
+from plugins.capabilities import CommitsGroups, RunCommit, require_capability
+
+MAX_RECORDS = 5000
+MAX_BYTES = 4 << 20
+MAX_BATCHES = 20
+"""The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
+MAX_PLANNED_BYTES = 64 << 10
+"""The largest source that is read while it is planned. It is read in vain if the sink declines."""
+MAX_GROUP_TASKS = 400
+MAX_GROUP_RECORDS = 20_000
+"""The limits of one group in a `CommitQueue`."""
+
+OfferCommit = Callable[[RunCommit], Awaitable[bool]]
+"""Returns False if the commit is declined."""
+
+
+def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
+    """Return the class of the task's only sink, if it can commit groups on this node."""
+    if len(facts.spec.sink) != 1 or facts.job.sink_nodes or facts.writes_to_buffer:
+        return None
+    sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    return sink if issubclass(sink, CommitsGroups) else None
+
+
+def may_commit_at_once(facts: JobFacts) -> bool:
+    """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
+    job = facts.job
+    if find_group_sink(facts) is None or job.past is None or job.resume is not None or job.letters:
+        return False
+    source = facts.registry.get_source(facts.source)
+    is_repeatable = source.replayable and not (source.acknowledges or facts.captures_changes)
+    return is_repeatable and not (deletes_rows(facts.spec.sink[0]) or has_placeholder(facts.spec.sink[0]))
+
+
+def may_run_in_plan(facts: JobFacts) -> bool:
+    """Only a shard's job has a share of the rate. The user's code may be slow, and should not run twice."""
+    limits = facts.spec.limits
+    is_typed = all(facts.registry.get_transform(str(table["plugin"])).typed for table in facts.spec.transform)
+    return is_typed and not (limits.rate or limits.rate_key or limits.timeout) and may_commit_at_once(facts)
+
+
+def is_small_source(facts: JobFacts, source: Source) -> bool:
+    """Check whether the job that has planned a single stream with this source should try `publish_plan`."""
+    is_small = source.planned_bytes is not None and source.planned_bytes <= MAX_PLANNED_BYTES
+    return is_small and not (facts.spec.limits.shards or facts.stream_name) and may_run_in_plan(facts)
+
+
+async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> dict[str, Any]:
+    """Run and commit a plan of one shard. Returns the fields of the report; none if the sink has declined."""
+    encoded = plugins.facts.checkpoints.encrypt(msgspec.to_builtins(plan))
+
+    async def offer_commit(commit: RunCommit) -> bool:
+        return await queue_commit(plugins.facts, dataclasses.replace(commit, build_plan=lambda: encoded))
+
+    progress = await run_planned_shard(derive_shard(plugins, plan), control, offer_commit)
+    return {**progress.build_final_fields(), "published": True} if progress else {}
+
+
+def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:
+    """Return the plugins of the only shard of a plan. Its first dead letter ends it."""
+    job = plugins.facts.job
+    (shard,) = plan.shards
+    key = replace(job.key, kind="shard", shard=shard.key)
+    return plugins.derive_plugins(replace(job, key=key, plan=shard, schema=plan.schema, notes={}, dead_budget=0))
+
+
+async def run_planned_shard(
+    shard: JobPlugins, control: JobControl, offer: OfferCommit, source: CreateSource | None = None
+) -> ShardProgress | None:
+    """Run a shard in the job that plans it. Returns None unless its commit was accepted."""
+    pipeline = build_pipeline(shard, control, lambda _: None, DeferredSinks(shard, offer), source)
+    try:
+        with contextlib.suppress(Exception):  # the job of the shard meets the same error, and reports it
+            await pipeline.run()
+    finally:
+        await pipeline.close()
+    return pipeline.progress if pipeline.done and pipeline.published else None
+
+
+async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+    """Return the commits that are known to be stored. Each of the others meets an error again, and reports it."""
+    try:
+        return await require_capability(sink, CommitsGroups).commit_many(commits)
+    except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
+        if not isinstance(error, CollectError):
+            sink.context.log("a shared commit failed unexpectedly", error=type(error).__name__)
+        await sink.shutdown()  # the next group connects again
+        return ()
+
+
+async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
+    """Commit together with the other tasks of this process that have an equal sink. Returns False if it is declined."""
+    context = commit.plugin
+    shared = {} if context.shared is None else context.shared
+    sink_class = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    key = (sink_class, context.network, context.roots, msgspec.json.encode(context.options))
+    if key not in shared:
+        shared[key] = CommitQueue(sink_class(), shared, key)
+    stored = asyncio.Future[bool]()
+    shared[key].waiting[commit] = stored
+    return await stored
+
+
+class CommitQueue:
+    """The commits that wait for one destination. It is in `shared` under its `key` for as long as there are any.
+
+    Those that arrive during a transaction form the next group. So a single task waits for nothing, the groups grow
+    with the load, and a locked table delays only its own tasks.
+    """
+
+    def __init__(self, sink: Sink, shared: dict[Hashable, Any], key: Hashable) -> None:
+        self.waiting: dict[RunCommit, asyncio.Future[bool]] = {}
+        self._task = asyncio.create_task(self._drain_queue(sink, functools.partial(shared.pop, key, None)))
+
+    async def close(self) -> None:
+        """Wait for the transactions that are under way."""
+        await self._task
+
+    async def _drain_queue(self, sink: Sink, unregister: Callable[[], object]) -> None:
+        try:
+            await sink.initialize(next(iter(self.waiting)).plugin)
+            while group := self._form_group():
+                stored = await commit_group(sink, group)
+                if len(group) == len(self.waiting):  # a job that has ended must not leave a file open
+                    await sink.shutdown()
+                self._answer_commits(group, stored)
+        finally:
+            unregister()
+            self._answer_commits([*self.waiting], ())
+            await sink.shutdown()
+
+    def _form_group(self) -> list[RunCommit]:
+        group = list[RunCommit]()
+        records = 0
+        for commit, stored in self.waiting.items():
+            if len(group) < MAX_GROUP_TASKS and records < MAX_GROUP_RECORDS and not stored.cancelled():
+                group.append(commit)
+                records += commit.run.records
+        return group
+
+    def _answer_commits(self, group: Sequence[RunCommit], stored: Collection[RunCommit]) -> None:
+        for commit in group:
+            if not (result := self.waiting.pop(commit)).cancelled():
+                result.set_result(commit in stored)
+
+
+class _Declined(Exception):
+    """The sink has not taken a run from the job that plans it."""
+
+
+class DeferredSinks(ShardSinks):
+    """The only sink of a shard, which is opened as late as possible. A job that plans gets `_Declined` instead."""
+
+    def __init__(self, plugins: JobPlugins, offer: OfferCommit) -> None:
+        super().__init__(plugins)
+        self._offer = offer
+        self._held: list[tuple[Batch, DeadLetters]] | None = []
+        """The batches that the sink has not seen. None: it is open, or the run is published."""
+        self._refused = 0
+        """Records of held batches that the sink has refused, and that the shard still counts as written."""
+
+    async def open(self) -> None:
+        if self._held is None:
+            await super().open()
+            return
+        self.opened_at = Checkpoint(committed_records=0)
+        await self._create_sink(0)
+        await recover_sink_bindings(self._plugins)
+        bind_run_keys(self._plugins)
+        bind_table_keys(self._plugins)
+
+    async def write(self, batch: Batch, letters: DeadLetters) -> int:
+        batches = [batch, *(held for held, _ in self._held or ())]
+        records = sum(len(held.records) for held in batches)
+        if records > MAX_RECORDS or sum(held.bytes for held in batches) > MAX_BYTES or len(batches) > MAX_BATCHES:
+            await self._open_late()
+        if self._held is None:
+            return await super().write(batch, letters)
+        if versions := self._sinks[0].versions:
+            batch = await versions.drop_older_records(batch)
+        self._held.append((batch, letters))
+        return len(batch.records)
+
+    async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
+        if removal and (self._sinks[0].versions or not self._sinks[0].plugin.removes_rows):
+            await self._open_late()
+        if removal and self._held is not None:
+            self._held.append((removal, DeadLetters("", secrets=set())))
+        else:
+            await super().remove_rows(indexes, removal)
+
+    async def commit(self, to: Checkpoint | None, on_refused: Callable[[int], Awaitable[None]]) -> None:
+        await self._open_late()
+        if refused := self._refused:
+            self._refused = 0
+            await on_refused(refused)
+        await super().commit(to, on_refused)
+
+    async def finish_run(self, to: Checkpoint, records: int | None) -> None:
+        notices = self._plugins.notices.pending
+        changed = notices.changed
+        if self._held is not None and records is not None and await self._offer_run(to, records):
+            self._sinks[0].position = to.position
+            self._held = None
+            self.published = True
+        else:
+            notices.changed = changed  # the sink counts them again
+            await self._open_late()
+
+    async def _offer_run(self, to: Checkpoint, records: int) -> bool:
+        plugins = self._plugins
+        sink = self._sinks[0]
+        self.step = sink.step
+        try:
+            await check_finished_run(FinishedRun(plugins, JobCounts(written=records)))
+        except CollectError:
+            return False
+        shard = plugins.facts.build_sink_context(0)
+        return sink.plugin.typed and await self._offer(
+            RunCommit(
+                plugin=sink.plugin.context,
+                shard=shard,
+                batches=[sink.cipher.encrypt_batch(batch) for batch, _ in self._held or ()],
+                to=sink.cipher.encrypt_checkpoint(to),
+                run=plugins.facts.build_summary(0, (shard.shard,), records),
+                needs_fingerprint=needs_fingerprint(plugins.facts, 0),
+                accepts_history=functools.partial(accepts_history, plugins),
+                build_identity=functools.partial(encode_published_identity, plugins, 0),
+            )
+        )
+
+    async def _open_late(self) -> None:
+        """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
+        if (held := self._held) is None:
+            return
+        if self._plugins.facts.job.key.kind != "solo":
+            raise _Declined
+        self._held = None
+        await self._open_sink(0)
+        if self.opened_at.position is not None:
+            raise PositionMoved(self.opened_at.position)
+        sink = self._sinks[0]
+        versions = sink.versions
+        sink.versions = None  # the batches have passed it
+        for batch, letters in held:
+            self._refused += (0 if batch.removes else len(batch.records)) - await super().write(batch, letters)
+        sink.versions = versions
