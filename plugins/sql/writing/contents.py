@@ -1,6 +1,6 @@
 """Describes what many tables of one task hold, with statements that they share."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
@@ -20,7 +20,7 @@ from plugins.sql.writing.verify import count_rows
 async def inspect_tables(
     context: PluginContext, task: str, names: Sequence[str], needs_fingerprint: Callable[[SinkContent], bool]
 ) -> dict[str, InspectedTable]:
-    """Do what `SqlSink.read_content` does, for the tables that are missing or are as the task has left them."""
+    """Do what `SqlSink.read_content` does, for the tables that are missing, empty, or as the task has left them."""
     schema = context.options.schema
     if (path := context.options.parsed_url.path) and not context.roots.resolve(path).exists():
         return dict.fromkeys(names, InspectedTable(SinkContent()))
@@ -35,22 +35,28 @@ async def inspect_tables(
                 states = {name: StoredTarget() for name in names}
             existing = await db.catalog.describe_tables(schema, [*states])
             contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
-            owned = {name: columns for name in existing if (columns := _list_own_columns(db, name, existing, states))}
-            for name, rows in (await count_rows(db, schema, [*owned])).items():
-                if rows == states[name].min_rows and rows < MAX_VERIFIED_ROWS:
-                    contents[name] = SinkContent(history=states[name].history, has_records=rows > 0)
-            wanted = {name: owned[name] for name, content in contents.items() if needs_fingerprint(content)}
+            plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
+            wanted = {}
+            for name, rows in (await count_rows(db, schema, plain)).items():
+                columns = _list_own_columns(db, name, existing[name], states[name])
+                content = SinkContent(history=states[name].history, has_records=rows > 0)
+                if rows and not (columns and rows == states[name].min_rows):
+                    continue
+                if needs_fingerprint(content):
+                    if rows == MAX_VERIFIED_ROWS or not columns:  # many large tables could exceed the timeout
+                        continue
+                    wanted[name] = columns
+                contents[name] = content
             digests = await db.reader.digest_tables(schema, wanted)
     finally:
         await db.close()
     return {name: InspectedTable(content, digests.get(name, "")) for name, content in contents.items()}
 
 
-def _list_own_columns(
-    db: Database, name: str, tables: Mapping[str, TableSchema], states: Mapping[str, StoredTarget]
-) -> list[Column]:
-    """Return the columns of a settled table. Empty unless the task writes all of them."""
-    columns = index_columns(db, tables[name])
-    written = states[name].claims.get((name, TableClaim.WROTE), set())
-    is_own = states[name].published is not None and columns.keys() <= written
-    return [*columns.values()] if is_own else []
+def _list_own_columns(db: Database, name: str, table: TableSchema, state: StoredTarget) -> list[Column]:
+    """Return the columns that the task has published. Empty if `TableOwnership.has_added_values` must decide."""
+    columns = index_columns(db, table)
+    written = state.claims.get((name, TableClaim.WROTE), set())
+    has_added = (name, TableClaim.CREATED) in state.claims and not columns.keys() <= written
+    is_own = (name, TableClaim.PUBLISHED) in state.claims and not has_added
+    return [column for field, column in columns.items() if field in written] if is_own else []
