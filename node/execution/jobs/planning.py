@@ -40,8 +40,8 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
-from node.execution.jobs.small_runs import find_group_sink, is_small_source, publish_plan
-from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, check_copied_stream
+from node.execution.jobs.small_runs import is_small_source, publish_plan
+from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, adopt_copied_stream
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
@@ -143,7 +143,7 @@ class RunPlanner:
 
     async def _copy_small_streams(self, source: Source, chosen: Sequence[StreamPlan]) -> Mapping[str, FixedPlan]:
         """Copy the streams that need no shards, and return their plans. Raises PlanInterrupted."""
-        if not (isinstance(source, ReadsSmallStreams) and find_group_sink(self._plugins.facts)):
+        if not isinstance(source, ReadsSmallStreams) or len(chosen) < MIN_STREAMS:
             return {}
         narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen]
         copier = SmallStreamCopier(narrowed, self._hints, self._fix_plan)
@@ -269,7 +269,7 @@ class RunPlanner:
                 if sink.effect is Effect.EXACTLY_ONCE:
                     self.step = f"sink {facts.spec.sink[index]['plugin']}"
                     agreed = await agree_on_plan(facts, index, sink, plan)
-                    check_copied_stream(self._plugins.notices, agreed, plan.shards)
+                    await adopt_copied_stream(self._plugins.notices, plugins, sink, agreed, plan.shards)
                     return agreed
         return plan
 

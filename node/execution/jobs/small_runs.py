@@ -19,7 +19,18 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, CollectError, PositionMoved, Sink, Source
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Effect,
+    PositionMoved,
+    RunSummary,
+    Sink,
+    Source,
+    Verifiable,
+    WritesFiles,
+)
 from node.core.protocol.jobs import FixedPlan, JobCounts
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
@@ -34,6 +45,8 @@ from node.execution.pipeline.sink_check import (
     encode_published_identity,
     needs_fingerprint,
     recover_sink_bindings,
+    store_fingerprint,
+    verify_sink,
 )
 from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import CreateSource
@@ -41,6 +54,7 @@ from node.execution.stages.assembly import build_pipeline
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
+from plugins.records.json_batches import to_json_batch
 
 MAX_RECORDS = 5000
 MAX_BYTES = 4 << 20
@@ -64,10 +78,24 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
     return sink if issubclass(sink, CommitsGroups) else None
 
 
+def replaces_files(facts: JobFacts) -> bool:
+    """Check whether the job is one of several streams that `commit_in_steps` can store.
+
+    A node of version 3.0.0 would not call `finish_steps`, and a job has no `checkpoint_key` while the mesh has one.
+    """
+    is_local = len(facts.spec.sink) == 1 and not (facts.job.sink_nodes or facts.writes_to_buffer)
+    if not (is_local and facts.stream_name and facts.job.checkpoint_key):
+        return False
+    sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    is_staged = issubclass(sink, WritesFiles) and sink.stages_runs and sink.effect is Effect.EXACTLY_ONCE
+    return is_staged and facts.job.mode == "full" and facts.build_sink_context(0).mode == "replace"
+
+
 def may_commit_at_once(facts: JobFacts) -> bool:
     """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
     job = facts.job
-    if find_group_sink(facts) is None or job.past is None or job.resume is not None or job.letters:
+    has_sink = find_group_sink(facts) or (job.key.kind == "plan" and replaces_files(facts))
+    if not has_sink or job.past is None or job.resume is not None or job.letters:
         return False
     source = facts.registry.get_source(facts.source)
     is_repeatable = source.replayable and not (source.acknowledges or facts.captures_changes)
@@ -128,6 +156,36 @@ async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[R
             sink.context.log("a shared commit failed unexpectedly", error=type(error).__name__)
         await sink.shutdown()  # the next group connects again
         return ()
+
+
+async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
+    """Do what `commit_many` does, for a sink that lacks it: commit the rows, then the plan, and publish them.
+
+    No other plan has a shard with the key of these rows, so they count only if their plan is the first in the sink.
+    """
+    with contextlib.suppress(Exception):  # the stream is planned as usual, and meets the error again
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback((sink := await plugins.create_sink(0)).shutdown)
+            stack.push_async_callback((shard := await plugins.create_sink(0)).shutdown)
+            await verify_sink(plugins, 0, require_capability(sink, Verifiable))
+            opened = [await sink.open(replace(commit.shard, shard="plan")), await shard.open(commit.shard)]
+            if all(checkpoint.position is None for checkpoint in opened):
+                for batch in commit.batches:
+                    await shard.write(
+                        batch if shard.typed else to_json_batch(batch, plugins.notices.count_changed_values)
+                    )
+                await shard.commit(None, commit.to)
+                await sink.commit(None, Checkpoint(commit.build_plan()))
+                await finish_steps(plugins, sink, commit.run)
+                return True
+    return False
+
+
+async def finish_steps(plugins: JobPlugins, sink: Sink, run: RunSummary) -> None:
+    """Publish the run of `commit_in_steps`. A job that finds its plan in the sink repeats that."""
+    await sink.publish(run)
+    if needs_fingerprint(plugins.facts, 0):
+        await store_fingerprint(plugins, 0, sink)
 
 
 async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
@@ -258,7 +316,7 @@ class DeferredSinks(ShardSinks):
         except CollectError:
             return False
         shard = plugins.facts.build_sink_context(0)
-        return sink.plugin.typed and await self._offer(
+        return (sink.plugin.typed or replaces_files(plugins.facts)) and await self._offer(
             RunCommit(
                 plugin=sink.plugin.context,
                 shard=shard,

@@ -13,7 +13,8 @@ import contextlib
 import dataclasses
 import functools
 import graphlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import itertools
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -27,7 +28,14 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.small_runs import commit_group, derive_shard, may_run_in_plan, run_planned_shard
+from node.execution.jobs.small_runs import (
+    commit_group,
+    commit_in_steps,
+    derive_shard,
+    finish_steps,
+    may_run_in_plan,
+    run_planned_shard,
+)
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.pipeline.progress import ShardProgress
 from plugins.capabilities import (
@@ -37,13 +45,14 @@ from plugins.capabilities import (
     ReadsSmallStreams,
     RunCommit,
     SmallStream,
-    require_capability,
 )
 from plugins.reading.snapshots import explain_other_snapshot
 from state.facts import BoundNames, StreamProfile, Totals
 
 MIN_STREAMS = 5
 """With fewer streams, sharing statements saves less than it takes to start the job."""
+CONCURRENT_STREAMS = 8
+"""Streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
 GROUP_EVENT = "small tables copied so far"
 """Logged after each group, with the fields `tables` and `rows`. The mesh learns of them only when the plan is done."""
 
@@ -51,11 +60,15 @@ FixPlan = Callable[[Source, JobPlugins, Sequence[ShardPlan]], FixedPlan]
 """Checks what a source has planned for a stream, and returns the plan."""
 
 
-def check_copied_stream(notices: JobNotices, agreed: FixedPlan, shards: Sequence[ShardPlan]) -> None:
-    """Warn if another attempt has copied the stream, and the source may have changed since. `shards`: of this one."""
-    is_copied = any(stream.copied is not None for stream in agreed.streams)
-    if is_copied and shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
-        notices.warn(warning)
+async def adopt_copied_stream(
+    notices: JobNotices, plugins: JobPlugins, sink: Sink, agreed: FixedPlan, shards: Sequence[ShardPlan]
+) -> None:
+    """If another attempt has copied the stream, finish its work. Warns if this one's `shards` see another source."""
+    for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
+        if not isinstance(sink, CommitsGroups):
+            await finish_steps(plugins, sink, plugins.facts.build_summary(0, [agreed.shards[0].key], totals.written))
+        if shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
+            notices.warn(warning)
 
 
 def _may_copy_stream(facts: JobFacts) -> bool:
@@ -140,7 +153,7 @@ class SmallStreamCopier:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_callback((sink := await _create_any_sink([*chosen.values()])).shutdown)
-                names = await self._order_streams(require_capability(sink, CommitsGroups))
+                names = await self._order_streams(sink)
                 contexts = {name: self._build_context(chosen[name], sink) for name in names if name in chosen}
                 groups = await stack.enter_async_context(contextlib.aclosing(source.read_small_streams(contexts)))
                 commit = asyncio.create_task(self._commit_group(sink, {}, log))
@@ -155,10 +168,10 @@ class SmallStreamCopier:
             cause = error.code if isinstance(error, CollectError) else type(error).__name__
             log("small tables are copied one by one", error=cause)
 
-    async def _order_streams(self, sink: CommitsGroups) -> list[str]:
+    async def _order_streams(self, sink: Sink) -> list[str]:
         """List parents before their children. Leaves out the streams that must be published together with others."""
         tables = {name: stream.facts.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
-        known = await sink.list_references([*tables.values()])
+        known = await sink.list_references([*tables.values()]) if isinstance(sink, CommitsGroups) else {}
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
         plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
@@ -183,7 +196,7 @@ class SmallStreamCopier:
                 after = [commits[parent] for parent in parents]
                 commits[name] = dataclasses.replace(commit, after=after, build_plan=stream.complete_plan)
                 streams[commits[name]] = stream
-        for stream in (streams[commit] for commit in await commit_group(sink, [*streams])):
+        for stream in (streams[commit] for commit in await _store_commits(sink, streams)):
             self.plans[stream.plugins.facts.stream_name] = stream.plan
             self.profiles = merge_profiles(self.profiles, stream.progress.build_final_fields()["streams"])
             self._rows += stream.progress.counts.read
@@ -206,6 +219,19 @@ class SmallStreamCopier:
         read.changed.clear()  # the pipeline may have decoded a sample, but the sink gets the rows as they were
         read.changed.update(changed)
         return (commits[0], _CopiedStream(shard, plan, read, progress)) if progress else None
+
+
+async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream]) -> Collection[RunCommit]:
+    """Return the commits that are published."""
+    if isinstance(sink, CommitsGroups):
+        return await commit_group(sink, [*streams])
+    turns = asyncio.Semaphore(CONCURRENT_STREAMS)
+
+    async def store_commit(commit: RunCommit) -> bool:
+        async with turns:
+            return await commit_in_steps(streams[commit].plugins, commit)
+
+    return [*itertools.compress(streams, await asyncio.gather(*map(store_commit, streams)))]
 
 
 async def _create_any_sink(streams: Sequence[JobPlugins]) -> Sink:

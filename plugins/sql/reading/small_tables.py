@@ -43,7 +43,8 @@ MAX_GROUP_BYTES = 4 << 20
 """A group ends after the table with which its records reach this size."""
 MAX_SCANNED_ROWS = 100_000
 """A larger table is searched for new rows only if its cursor has an index. Otherwise shards share the scan."""
-SHARD_KEY = "0000"
+SHARD_KEY = "all"
+"""Differs from the keys that `plan` gives, so that a later plan cannot resume these rows."""
 
 
 async def describe_tables(db: Database, schema: str | None, names: Sequence[str]) -> dict[str, TableSchema]:

@@ -16,7 +16,7 @@ from plugins.sql.reading import horizon, scan, source
 from plugins.sql.reading.cursor_boundary import find_max_value
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.source import SqlSource
-from tests.plugins.databases import SERVERS, ScratchDatabase, connect_session
+from tests.plugins.databases import SERVERS, ScratchDatabase, connect_session, query_file
 from tests.plugins.sample_data import make_request
 
 pytestmark = pytest.mark.core
@@ -86,6 +86,13 @@ def _choose_reader(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 @pytest.fixture(params=[*SERVERS, "sqlite"])
 def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
     """Collects the table `t`."""
+    if request.param == "duckdb":
+
+        def run_in_duckdb(*statements: str) -> None:
+            for statement in statements:
+                query_file(tmp_path / "x.duckdb", statement)
+
+        return IncrementalTask(tmp_path, SqlSource.Options(path="x.duckdb", table="t"), run_in_duckdb)
     if request.param != "sqlite":
         base = ScratchDatabase(request.getfixturevalue(request.param))
         return IncrementalTask(tmp_path, SqlSource.Options(url=base.url, table="t"), base.run)
@@ -294,6 +301,7 @@ async def test_the_highest_value_among_rows_whose_key_is_null(
     assert await task.collect() == [1, 2, 3]
 
 
+@pytest.mark.parametrize("task", [*SERVERS, "sqlite", "duckdb"], indirect=True)
 async def test_a_table_without_any_value(task: IncrementalTask) -> None:
     task.run("CREATE TABLE t (id int PRIMARY KEY, at date)")
     assert await task.collect() == []
