@@ -90,7 +90,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
 
         def run_in_duckdb(*statements: str) -> None:
             for statement in statements:
-                query_file(tmp_path / "x.duckdb", statement)
+                query_file(tmp_path / "x.duckdb", statement.replace(" at ", ' "at" '))
 
         return IncrementalTask(tmp_path, SqlSource.Options(path="x.duckdb", table="t"), run_in_duckdb)
     if request.param != "sqlite":

@@ -1,0 +1,117 @@
+"""Bounds the SQL statements for a small table on each route, as the server counts them for both databases.
+
+The limit of a copy leaves no room for one more statement for each table. If a new check fails here, let it read
+the catalogue once for a group of tables.
+"""
+
+import contextlib
+import sqlite3
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from tests.node.cli.copy.conftest import COMMAND, read_result
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import ScratchDatabase, connect_session
+from tests.servers import run_mariadb, run_postgresql
+
+pytestmark = pytest.mark.slow
+
+MAX_STATEMENTS = {
+    "full": 8.3,
+    "repeated": 8,
+    "first": 7.8,
+    "nightly": 6.3,
+    "prepared": 7.4,
+    "parquet": 4,
+    "migration": 82,
+}
+"""For each table, including its share of the statements of the whole command."""
+MAX_MYSQL_STATEMENTS = 4.4
+"""The same for a source in MySQL alone."""
+NAMES = [f"t{number}" for number in range(40)]
+TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, version int);" for name in NAMES)
+ROWS = "".join(f"INSERT INTO {name} SELECT n, n FROM generate_series(1, 9) n;" for name in NAMES)
+COUNTED = "FROM pg_stat_statements WHERE query <> 'SELECT $1'"
+"""That statement keeps a snapshot alive each second, so a busy host sends more of them."""
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[str]:
+    flags = ("-c", "shared_preload_libraries=pg_stat_statements", "-c", "autovacuum=off")
+    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *flags) as url:
+        run_psql(f"{url}/postgres", "CREATE EXTENSION pg_stat_statements")
+        yield url
+
+
+@contextlib.contextmanager
+def bound_statements(server: str, route: str) -> Iterator[None]:
+    url = f"{server}/postgres"
+    run_psql(url, "SELECT pg_stat_statements_reset()")
+    yield
+    (total,) = run_psql(url, f"SELECT sum(calls) {COUNTED}")
+    frequent = run_psql(url, f"SELECT calls, left(query, 100) {COUNTED} ORDER BY 1 DESC LIMIT 12")
+    assert 1 <= int(total) / len(NAMES) <= MAX_STATEMENTS[route], "\n".join(frequent)
+
+
+def read_rows(url: str) -> list[str]:
+    return run_psql(url, "".join(f"TABLE {name} ORDER BY id;" for name in NAMES))
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    ("routes", "flags"),
+    [(["full", "repeated"], []), (["first", "nightly"], ["--incremental", "version"]), (["prepared"], [])],
+    ids=["full", "incremental", "prepared"],
+)
+def test_a_copy_into_a_database(server: str, routes: list[str], flags: list[str]) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server, TABLES if "prepared" in routes else "")
+    for route in routes:
+        with bound_statements(server, route):
+            assert read_result(shop, copy, *flags).warnings == []
+        assert read_rows(copy) == read_rows(shop)
+        run_psql(shop, "".join(f"UPDATE {name} SET version = version + 100 WHERE id < 4;" for name in NAMES[::10]))
+
+
+@pytest.mark.core
+def test_a_copy_to_parquet(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    with bound_statements(server, "parquet"):
+        assert read_result(shop, "lake/").warnings == []
+    copied = duckdb.execute("SELECT id || '|' || version FROM 'lake/*/*.parquet'").fetchall()
+    assert [row for (row,) in copied] == read_rows(shop)
+
+
+@pytest.mark.core
+def test_a_migration_into_prepared_tables(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server, TABLES)
+    with bound_statements(server, "migration"):
+        subprocess.run([COMMAND[0], "migrate", shop, copy, "--yes"], input="", text=True, check=True)
+    assert read_rows(copy) == read_rows(shop)
+
+
+def test_new_rows_of_mysql(tmp_path: Path) -> None:
+    """One table is large, and one has no cursor."""
+    queries = [f"SELECT * FROM {name} ORDER BY id" for name in (*NAMES, "plain")]
+    with run_mariadb(tmp_path) as url, connect_session(shop := ScratchDatabase(url).url) as session:
+        for name in NAMES:
+            rows = f"SELECT seq AS id, seq AS version FROM seq_1_to_{6000 if name == 't0' else 9}"
+            session.run(f"CREATE TABLE {name} (id int PRIMARY KEY, version int) {rows}")
+        session.run("CREATE TABLE plain (id int PRIMARY KEY) SELECT 1 AS id")
+        for _ in range(2):
+            session.run("UPDATE plain SET id = id + 1")
+            for name in NAMES[::10]:
+                session.run(f"UPDATE {name} SET version = version + 10000 WHERE id < 4")
+            [(_, before)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")
+            read_result(shop, "copy.db", "--incremental", "version")
+            [(_, after)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")
+            with contextlib.closing(sqlite3.connect("copy.db")) as copy:
+                for query in queries:
+                    assert copy.execute(query).fetchall() == [*map(tuple, session.run(query))]
+    assert (int(after) - int(before)) / len(NAMES) <= MAX_MYSQL_STATEMENTS
