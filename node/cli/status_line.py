@@ -4,6 +4,8 @@ import contextlib
 import shutil
 import sys
 
+from node.cli.failures import sanitize_text
+
 STATUS_SECONDS = 60.0
 """The time between two lines of status, if standard error is not a terminal."""
 
@@ -12,3 +14,10 @@ def overwrite_status(text: str) -> None:
     """Replace the last line of standard error, which must be a terminal. "" clears it."""
     with contextlib.suppress(OSError):  # the terminal has been closed
         print(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+
+
+def print_event(text: str) -> None:
+    """Print a line that stays, in place of the status."""
+    with contextlib.suppress(OSError):  # the terminal has been closed
+        lines = "\n".join(map(sanitize_text, text.split("\n")))
+        print("\r\x1b[K" * sys.stderr.isatty() + lines, file=sys.stderr, flush=True)

@@ -135,6 +135,7 @@ class Copier:
         self._registry = registry
         self._options = options
         self.result = result
+        self.dead_letters: list[DeadLetterItem] = []
         self._node = PrivateNode(configure_node(job), registry, job.task, job.origin)
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
@@ -639,7 +640,7 @@ class Copier:
     def _save_dead_letters(self) -> list[DeadLetterItem]:
         """Write the rejected records to their file, name that in the result, and return them."""
         job = self._job
-        letters = self._node.open_task().list_dead_letters()
+        self.dead_letters = letters = self._node.open_task().list_dead_letters()
         if letters:
             replace_file(job.letters_file, msgspec.json.Encoder().encode_lines(letters))
             self.result.dead_letters_file = str(job.letters_file)
@@ -670,7 +671,7 @@ class Copier:
     async def _note_differences(self, task: Task) -> None:
         """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""
         spec = self._job.task.spec
-        if not issubclass(self._registry.get_source(spec.source["plugin"]), ReadsDefinitions):
+        if self._job.is_embedded or not issubclass(self._registry.get_source(spec.source["plugin"]), ReadsDefinitions):
             return
         failed = {stream.name for stream in task.streams if stream.error}
         copied = {

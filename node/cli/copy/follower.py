@@ -20,7 +20,7 @@ from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
 from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
-from node.cli.status_line import STATUS_SECONDS, overwrite_status
+from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
@@ -38,10 +38,14 @@ UNKNOWN_SLOT_WARNING = (
 
 
 class StatusDisplay(ProgressBars):
-    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date."""
+    """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date.
 
-    def __init__(self, *, is_terminal: bool) -> None:
+    `is_quiet`: it prints only the errors after which the copy tries again.
+    """
+
+    def __init__(self, *, is_terminal: bool, is_quiet: bool = False) -> None:
         super().__init__((), is_shown=False)
+        self._is_quiet = is_quiet
         self._is_terminal = is_terminal
         self._status_at = time.monotonic()
         self._retried = ""
@@ -50,12 +54,13 @@ class StatusDisplay(ProgressBars):
         self.print_status("")
 
     def print_event(self, text: str) -> None:
-        print("\r\x1b[K" * self._is_terminal + format_message(text), file=sys.stderr, flush=True)
+        if not self._is_quiet:
+            print_event(format_message(text))
 
     def print_retry(self, error: str) -> None:
         """Print an error after which the copy is trying again, unless it is the last one. "": there is none now."""
         if error and error != self._retried:
-            self.print_event(f"retrying: {error}")
+            print_event(format_message(f"retrying: {error}"))
         self._retried = error
 
     def print_status(self, text: str) -> None:
@@ -78,8 +83,9 @@ class FollowDisplay(StatusDisplay):
         format_drop: Callable[[str], str] | None,
         continues: bool,
         ends_at_once: bool,
+        is_quiet: bool,
     ) -> None:
-        super().__init__(is_terminal=is_terminal)
+        super().__init__(is_terminal=is_terminal, is_quiet=is_quiet)
         self._node = node
         self._format_drop = format_drop
         self._continues = continues
@@ -220,8 +226,9 @@ class Follower(Copier):
             self._options = dataclasses.replace(self._options, full_refresh=True)
         await super()._prepare_run()
         self._continues = self._loaded_mark.exists()
-        for warning in self.result.warnings:
-            print(f"warning: {format_message(warning)}", file=sys.stderr)
+        if not self._job.is_embedded:
+            for warning in self.result.warnings:
+                print_event(f"warning: {format_message(warning)}")
 
     async def _start_over(self) -> None:
         if self._options.streams:
@@ -268,6 +275,7 @@ class Follower(Copier):
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
+            is_quiet=self._job.is_embedded,
         )
         return self._display
 

@@ -80,6 +80,7 @@ class CopyJob:
 
     `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
     `channel`: see `CopyArguments`. `definition`: a digest of all that decides which rows the sinks hold.
+    `is_embedded`: it is a step of another command, which reports the result.
     """
 
     task: CheckedSpec
@@ -92,11 +93,12 @@ class CopyJob:
     letters_file: Path
     channel: int | None
     definition: str
+    is_embedded: bool = False
 
     @property
     def receipt(self) -> Path | None:
         """The file through which a task can continue this copy; None if no node could run it."""
-        if self.spool or self.is_piped or self.channel or self.task.spec.limit is not None:
+        if self.spool or self.is_piped or self.channel or self.is_embedded or self.task.spec.limit is not None:
             return None
         return locate_receipt(self.task.name, self.definition)
 

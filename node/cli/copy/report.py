@@ -175,14 +175,14 @@ def add_run(
     result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
     result.warnings += [f"{status.name or only}: {text}" for status in task.streams for text in status.warnings]
     if task.run.records.dead:
-        result.warnings += _describe_rejections(letters, names_tables=bool(statuses))
+        result.warnings += describe_rejections(letters, names_tables=bool(statuses))
     if letters and not task.run.records.dead:
         result.warnings.append(
             f"earlier calls have rejected {format_count(len(letters), 'row')}; see {result.dead_letters_file}"
         )
 
 
-def _describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
+def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
     """Return one line for each of the most common reasons."""
     lines = []
     for reason, count in Counter(letter.reason for letter in letters).most_common(MAX_REASONS):

@@ -145,9 +145,17 @@ def run_copies(
 @contextlib.contextmanager
 def _translate_errors() -> Iterator[None]:
     try:
-        yield
+        with explain_state_errors():
+            yield
     except (KeyboardInterrupt, asyncio.CancelledError):
         raise CopyFailed("interrupted; the same command continues the copy", "interrupted", INTERRUPTED) from None
+
+
+@contextlib.contextmanager
+def explain_state_errors() -> Iterator[None]:
+    """Turn the errors of a private node and of its folder into CopyFailed."""
+    try:
+        yield
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the interpreter flushes it when it exits
         raise

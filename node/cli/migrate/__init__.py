@@ -8,7 +8,7 @@ session     one call: chooses between beginning, continuing, asking for the cut-
 endpoints   the two databases, as connections and as the arguments of a copy
 planning    makes the plan, and asks before anything is replaced
 migrator    the steps, from the preparation of the sink to the verdict
-engine      runs `collect copy` as a child process, and reads how far it is
+engine      runs the copies, and reads how far they are
 comparison  compares tables, or some of their rows
 cutover     keeps track of what has changed since the comparison began, until nothing is left to compare
 report      progress, the plan and the verdict as text

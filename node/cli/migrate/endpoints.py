@@ -79,7 +79,7 @@ class Endpoints:
     def __init__(self, arguments: MigrationArguments, scratch: Path) -> None:
         self._addresses = {"source": arguments.source, "sink": arguments.sink}
         self._scratch = scratch
-        self._registry = Registry.from_entry_points()
+        self.registry = Registry.from_entry_points()
         self._connections = {role: resolve_address(role, address) for role, address in self._addresses.items()}
         self._settings: dict[str, Any] = {f"{role}.timeout": STATEMENT_SECONDS for role in self._addresses}
         self._contexts: dict[str, PluginContext] = {}
@@ -190,7 +190,7 @@ class Endpoints:
     # ---- plugins in this process
 
     def build_job(self, arguments: CopyArguments) -> CopyJob:
-        (job,) = prepare_jobs(build_task(arguments, self._connections, self._registry), self._registry, self._scratch)
+        (job,) = prepare_jobs(build_task(arguments, self._connections, self.registry), self.registry, self._scratch)
         return job
 
     async def _open_plugins(self, arguments: CopyArguments) -> JobPlugins:

@@ -25,7 +25,8 @@ from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_cha
 from node.cli.migrate.endpoints import Endpoints
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress
 from node.cli.migrate.planning import choose_upserted_tables, require_same_structure
-from node.cli.migrate.report import StepDisplay, listen_for_enter, print_event
+from node.cli.migrate.report import StepDisplay, listen_for_enter
+from node.cli.status_line import print_event
 from node.spec.companions import Comparison
 from plugins.migration import guards
 from plugins.migration.cleanup import list_created_objects
@@ -133,14 +134,14 @@ class Migrator:
         self._display.begin_step(f"Loading {format_count(len(followed) + len(record.unloaded), 'table')}")
         if record.unloaded:
             arguments = self._endpoints.format_copy(record, record.unloaded, record.upserted)
-            await self._engine.copy_tables(arguments, f"load-{record.loads}")
+            await self._engine.copy_tables(self._endpoints.build_job(arguments), f"load-{record.loads}")
             record.unloaded = []
             record.upserted = []
             await self._records.write_record(record)
         if followed:
             async with self._follow_log() as mirror:
                 pass  # building an index would hold up the changes, so they wait in the log
-            if refusals := await mirror.explain_refusals():
+            if refusals := mirror.explain_refusals():
                 record.loads += 1
                 await self._records.write_record(record)
                 raise CommandError(refusals)
@@ -149,9 +150,9 @@ class Migrator:
     async def _follow_log(self) -> AsyncIterator[MirrorProgress]:
         """Apply the changes during the block, which begins when all followed tables are loaded."""
         record = self._record
-        arguments = self._endpoints.format_follow(record)
-        async with self._engine.start_copy(arguments, f"changes-{record.loads}") as child:
-            mirror = MirrorProgress(child, self._sink, self._endpoints.choose_sink_schema(record))
+        job = self._endpoints.build_job(self._endpoints.format_follow(record))
+        schema = self._endpoints.choose_sink_schema(record)
+        async with self._engine.follow_log(job, f"changes-{record.loads}", sink=self._sink, schema=schema) as mirror:
             while not await mirror.refresh():
                 states = mirror.position.tables.values()
                 loaded = f"{sum(not state.load for state in states):,} of {len(record.followed_tables):,} tables"
@@ -209,7 +210,7 @@ class Migrator:
                 watch = await self._start_watch(stack)
                 update_times = await read_update_times(self._source)
                 mirror = await following.enter_async_context(self._follow_log())
-                stack.push_async_callback(_print_refusals, mirror)
+                stack.callback(_print_refusals, mirror)
                 pending = PendingRows(comparer, watch, mirror)
                 await pending.compare_all(record.followed_tables)
             if problems := await self._wait_for_cutover(comparer, pending):
@@ -223,7 +224,8 @@ class Migrator:
         await require_same_structure(self._source, record)
         if outdated := outdated | await self._source_checksums.take_changed_tables():
             self._engine.remove_state("cutover")
-            await self._engine.copy_tables(self._endpoints.format_copy(record, outdated), "cutover")
+            job = self._endpoints.build_job(self._endpoints.format_copy(record, outdated))
+            await self._engine.copy_tables(job, "cutover")
         for name in outdated | await self._take_sink_writes():
             changes.add_table(name)
         return await compare_changes(comparer, changes)
@@ -362,8 +364,8 @@ class Migrator:
         report.verdict = record.report.verdict
 
 
-async def _print_refusals(mirror: MirrorProgress) -> None:
-    if refusals := await mirror.explain_refusals():
+def _print_refusals(mirror: MirrorProgress) -> None:
+    if refusals := mirror.explain_refusals():
         print_event(refusals)
 
 

@@ -13,7 +13,7 @@ from collect_node.platform.terminal import discard_keys, has_keyboard
 from collect_node.plurals import format_count
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import sanitize_text
-from node.cli.status_line import STATUS_SECONDS, overwrite_status
+from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from plugins.migration.record import MigrationRecord, MigrationReport
 from plugins.structure.plan import Finding
 from plugins.tables.definitions import abbreviate_names
@@ -23,12 +23,6 @@ _ROUTES = {
     "same engine": "The sink gets the structure that the source has.",
     "translated": "The structure is translated. The application's own SQL may need changes.",
 }
-
-
-def print_event(text: str) -> None:
-    with contextlib.suppress(OSError):  # the terminal has been closed
-        lines = "\n".join(map(sanitize_text, text.split("\n")))
-        print("\r\x1b[K" * sys.stderr.isatty() + lines, file=sys.stderr, flush=True)
 
 
 class StepDisplay:

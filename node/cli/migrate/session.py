@@ -20,8 +20,9 @@ from node.cli.migrate.endpoints import Endpoints, MigrationArguments
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine
 from node.cli.migrate.migrator import Migrator, validates_later
 from node.cli.migrate.planning import list_replaced_rows, plan_migration, save_omitted_objects, save_text
-from node.cli.migrate.report import print_event, print_plan, print_verdict
+from node.cli.migrate.report import print_plan, print_verdict
 from node.cli.output import print_result
+from node.cli.status_line import print_event
 from node.logs import keep_only_critical_logs
 from node.tuning import tune_arrow
 from plugins.migration import cleanup
@@ -217,7 +218,7 @@ class MigrationSession:
             self._describe_migration(record)
         elif (record := await self._begin_migration()) is None:
             return
-        with contextlib.closing(CopyEngine(record.id)) as engine:
+        with contextlib.closing(CopyEngine(record.id, self._endpoints.registry)) as engine:
             await engine.lock()
             await self._records.withdraw_request()
             if record.step == "clean up":
