@@ -27,8 +27,8 @@ class CollectError(Exception):
 
     def __init__(self, message: str, *, code: str | None = None, remedy: Remedy = "", fault: Fault = NO_FAULT) -> None:
         self.message = message
-        self.remedy_parts = remedy if isinstance(remedy, tuple) else (remedy,)
-        self.remedy = format_remedy(remedy)
+        self.remedy_parts = remedy if isinstance(remedy, tuple) else (remedy or "",)
+        self.remedy = format_remedy(self.remedy_parts)
         self.code = code or type(self).code
         self.fault = fault
         separator = " " if str(message).endswith(".") else "; "

@@ -53,7 +53,7 @@ from collect_node.plugin.changes import (
     build_stop_alert,
     is_markable,
 )
-from collect_node.plugin.faults import FULL_REFRESH, Fault
+from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, Fault
 from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import (
@@ -148,7 +148,8 @@ class LogFollower:
                 near = find_nearest_name(name, self._listed - {name})
                 stopped[name] = _NAMED_BUT_DROPPED + (f"; or is it now called {near}?" if near else "")
         if stopped:
-            raise Permanent("; ".join(f"table {name} is stopped: {why}" for name, why in stopped.items()), code="table")
+            text = "; ".join(f"table {name} is stopped: {why}" for name, why in stopped.items())
+            raise Permanent(text, code="table", fault=tables[next(iter(stopped))].fault or NO_FAULT)
 
     async def _read_windows(self) -> AsyncGenerator[bool, None]:
         """Fill `_batches`, and yield after each window whether it must be committed at once."""
