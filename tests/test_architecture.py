@@ -219,6 +219,18 @@ def test_shared_sql_code_imports_no_dialect() -> None:
     assert not wrong, "\n".join(sorted(wrong))
 
 
+def test_a_sink_knows_a_scope_and_no_site(product: SyntaxNodes) -> None:
+    """The sites of `plugins.web` are web sites."""
+    users = {
+        path.parent.name
+        for path, node in product
+        if (isinstance(node, ast.Attribute) and node.attr == "site")
+        or (isinstance(node, ast.Name) and node.id == "SITE")
+        if path.is_relative_to(ROOT / "plugins")
+    }
+    assert users <= {"diff", "web"}
+
+
 def test_the_layers_of_execution_import_only_earlier_ones() -> None:
     layers = [f"node.execution.{name}" for name in ("host", "pipeline", "checks", "stages", "jobs", "workers")]
     for module, others in build_import_graph().items():

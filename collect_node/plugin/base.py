@@ -397,7 +397,7 @@ class Sink(Plugin[OptionsT]):
             "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
-        separates_sites: It honours `PluginContext.site`. A sink that can replace or mirror needs it to be used by a
+        separates_sites: It honours `PluginContext.scope`. A sink that can replace or mirror needs it to be used by a
             task with `sites`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
 

@@ -132,7 +132,7 @@ class Comparable(Capability):
         )
 
     async def count_copy(self, copy: CopyContext) -> int | None:
-        """Count the rows of a copy without reading them; for a site, only its own. None: they must be read."""
+        """Count the rows of a copy without reading them; only those of its scope. None: they must be read."""
         return None
 
     async def was_erased(self, copy: CopyContext) -> bool:

@@ -20,10 +20,37 @@ SecretHosts = Mapping[str, Sequence[str] | None]
 SOURCE_SITE = "_source_site"
 """The name under which a site sends a field `_site` of its source."""
 SITE = "_site"
-"""The field that names the site of a record; see `PluginContext.site`."""
+"""The field that names the site of a record; see `Scope`."""
 
 MAX_DOWNLOAD = 10 << 30
 """Bytes. The default of `[network] max_download`."""
+
+
+class Scope(msgspec.Struct, frozen=True):
+    """The part of a shared destination that a sink may replace, delete and count: the rows with `value` in `column`.
+
+    Each record has that value, and the column is the first of any key. Each scope has its own task id. Its records are
+    not trusted. A scope without a value is false, and stands for the whole destination.
+
+    Attributes:
+        column: An underscore and a noun in lower case, such as `_site`.
+        value: At most 63 characters, which are valid as the name of a folder.
+
+    """
+
+    column: str = ""
+    value: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+    @property
+    def noun(self) -> str:
+        """What messages call the scope, such as "site"."""
+        return self.column.removeprefix("_")
+
+
+NO_SCOPE = Scope()
 
 
 class Roots(Protocol):
@@ -280,9 +307,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
         replace_secret: `await replace_secret(path, value)` stores a new value for the secret that the option at `path`
             names, such as `("config", "refresh_token")`. Returns False if the option is not a secret. Raises OSError.
-        site: For a sink: it stores the records of this site, in a destination that it shares with other sites. Each
-            record has the name in the field `_site`, which is also the first field of any key. The task id is that of
-            this site alone. Whatever the sink replaces, deletes or counts, it must leave the other sites out.
+        scope: For a sink that shares its destination: the rows that are its own. It must leave all others alone.
+        site: The value of `scope`, if that is a site. For plugins that were written for version 3.0.0.
         connection_url: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
         read_only: For a source at a site: the options come from the main mesh, which must not change anything here.
         has_sibling_streams: For a sink: it stores one of several tables, each of which the source reads on its own.
@@ -327,6 +353,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
+    scope: Scope = NO_SCOPE
     site: str = ""
     read_only: bool = False
     has_sibling_streams: bool = False

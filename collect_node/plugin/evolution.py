@@ -391,8 +391,10 @@ class SchemaEvolution:
         wanted = self._choose_field(field)
         if types.widen_type(column.type, wanted.type) is None:
             key = field.name if field.name.isascii() and field.name.isidentifier() else to_json(field.name).decode()
-            shared = "convert it at all sites with the transform `fields`, and write to a new table"
-            refresh = shared if self._context.site else self._context.refresh
+            shared = (
+                f"convert it at all {self._context.scope.noun}s with the transform `fields`, and write to a new table"
+            )
+            refresh = shared if self._context.scope else self._context.refresh
             raise Permanent(
                 f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}.",
                 remedy=(
@@ -462,7 +464,7 @@ class SchemaEvolution:
         converted, misfits = self._convert_values(column, own, values)
         while misfits and own is None:
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
-            if self._context.site and self._has_destination and types.widen_type(wider, column.type) != wider:
+            if self._context.scope and self._has_destination and types.widen_type(wider, column.type) != wider:
                 wider = self._choose_lossless_type(column, wider)
             if column == (column := self._widen_column(column, column, wider)):
                 break
@@ -497,7 +499,7 @@ class SchemaEvolution:
         return misfits
 
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
-        """In a table that sites share, the rows and the declared types of the other sites must still fit."""
+        """In a table that scopes share, the rows and the declared types of the other scopes must still fit."""
         exact = (types.DECIMAL, types.parse_type("decimal(38,19)")) if wanted == types.FLOAT64 else ()
         stored = (
             candidate

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.changes import CHANGE, ChangeStep
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import SITE, Scope
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
@@ -105,7 +105,7 @@ class SinkDriver:
     async def _create_sink(self, _stream: str = "") -> Sink[Any]:
         sink = self.target.sink()
         context = make_context(self.build_options(), roots=self.target.roots)
-        await sink.initialize(replace(context, warn=self.warnings.append, site=self.site))
+        await sink.initialize(replace(context, warn=self.warnings.append, scope=Scope(SITE, self.site), site=self.site))
         return sink
 
     @contextlib.asynccontextmanager

@@ -213,7 +213,7 @@ class TargetSink(ProgramSink[TargetOptions]):
 
     async def write(self, batch: Batch) -> None:
         stream = self.options.stream or batch.stream or "records"
-        if self.context.site and not (self.options.stream or re.fullmatch(r"\w[\w .$-]*", stream)):
+        if self.context.scope and not (self.options.stream or re.fullmatch(r"\w[\w .$-]*", stream)):
             reason = f"a target may take the stream name {stream!r} for a path or for SQL"
             raise Permanent(f"{reason}; set the sink's option stream", code="options")
         for record in batch.records:

@@ -19,7 +19,7 @@ from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
-from plugins.tables.sites import name_main_task
+from plugins.tables.scopes import name_main_task
 
 PART_PLACEHOLDER = b"{part}"
 
@@ -85,11 +85,11 @@ class ProgramSink(AppendSink[OptionsT]):
                 pass
 
     def _lock_target(self) -> contextlib.AbstractAsyncContextManager[object]:
-        """Let shards and sites take turns: two programs that append to one file would damage it."""
+        """Let shards and scopes take turns: two programs that append to one file would damage it."""
         locks = self.context.locks
         options = self.options
-        site = self.context.site
-        if locks is None or (self.shard.shard == "0" and not site) or not options.appends:
+        scope = self.context.scope
+        if locks is None or (self.shard.shard == "0" and not scope) or not options.appends:
             return contextlib.nullcontext()
         return locks.hold(f"{options.program}.{name_main_task(self.shard.task)}", wait=options.timeout)
 

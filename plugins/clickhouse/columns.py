@@ -145,7 +145,7 @@ def choose_field(field: Field) -> Field:
 
 
 def choose_shared_field(field: Field) -> Field:
-    """Return the column for a field of a site. Its type never changes, so it leaves room for those of other sites."""
+    """Return the column for a field of a scope. Its type never changes, so it leaves room for those of other scopes."""
     chosen = choose_field(field).type
     if chosen.kind in types.INTEGER_RANGES and chosen.kind != "uint64":
         chosen = types.INT64
@@ -153,7 +153,7 @@ def choose_shared_field(field: Field) -> Field:
         chosen = replace(chosen, precision=max(chosen.precision, 38))
     elif chosen.kind in ("datetime", "timestamp") and chosen.unit != "ns":
         chosen = Type(chosen.kind)
-    with contextlib.suppress(ValueError):  # all sites must be able to read the comment of the column
+    with contextlib.suppress(ValueError):  # all scopes must be able to read the comment of the column
         if chosen == types.NULL or parse_type(str(chosen)) == chosen:
             return Field(field.name, chosen, field.nullable)
     raise Permanent(f"the field {field.name!r} has an unknown type", code="column")

@@ -73,7 +73,8 @@ class Connection:
         self._client: Any = None
         self._pool: Any = None
         self.database = unquote(self._url.path.strip("/"))
-        self.site = context.site
+        self.scope = context.scope
+        self.scope_condition = f"{self.scope.column} = {quote_text(self.scope.value)}"
 
     async def execute(self, statement: str, **settings: Any) -> bytes:
         """Run a statement. Statements with the same `query_id` run one after the other, whoever sends them."""

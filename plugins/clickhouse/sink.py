@@ -34,7 +34,6 @@ from collect_node.plugin import (
     parse_type,
 )
 from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.errors import DestinationNames
@@ -51,7 +50,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.capabilities import ListsCopies
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
-from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name, quote_text
+from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, StagedRows, State, StateStore, Transfer
@@ -135,7 +134,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         self._swaps = {}
         self._loads = {}
         self._is_mirror = context.changes and context.mode == "upsert"
-        if context.mode == "upsert" and STREAM_PLACEHOLDER not in self.options.table and not self.context.site:
+        if context.mode == "upsert" and STREAM_PLACEHOLDER not in self.options.table and not self.context.scope:
             refuse_user_table(self.options.table, await find_storage(self._db, self.options.table))
         while True:
             state = await self._store.load_state()
@@ -200,7 +199,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
 
     def _name_table(self, stream: str) -> str:
         name = self.options.table.replace(STREAM_PLACEHOLDER, stream)
-        if self.context.site and (name.startswith(INTERNAL_PREFIX) or not name.isprintable()):
+        if self.context.scope and (name.startswith(INTERNAL_PREFIX) or not name.isprintable()):
             raise Permanent(f"{name!r} is not a valid name for a table; leave this stream out", code="options")
         return name
 
@@ -225,7 +224,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def _claim_mirror(self, name: str, load: StagedWrite) -> None:
         visible = StagedWrite(name, load.layout, load.key, replaces=True, starts_over=True)
         stored = await find_storage(self._db, name)
-        if self.context.site and stored is not None:  # an action has no key; the swap compares that of the load
+        if self.context.scope and stored is not None:  # an action has no key; the swap compares that of the load
             visible.layout = stored.name.removesuffix(name)
             visible.key = stored.schema.key
         await self._preparer.claim_table(visible, stored)
@@ -239,7 +238,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                 self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
             stager = self._stagers[write.name] = TableStager(self._preparer, write, is_mirror=self._is_mirror)
             is_kept = stored is not None and not (write.starts_over and (stored.is_made or write.layout))
-            if self.context.site and (
+            if self.context.scope and (
                 shared := await find_storage(self._db, write.visible) if write.is_load else stored
             ):
                 stored = shared
@@ -313,7 +312,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             replaced = StagedWrite(name, write.layout, (), replaces=True)
             await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
             transfer = Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True)
-            if self.context.site:
+            if self.context.scope:
                 visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
                 prepared = await self._preparer.prepare_partition(visible, [loaded], state)
                 assert prepared is not None
@@ -487,8 +486,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         if (table := await describe_rows(self._db, self._name_table(copy.stream))) is not None:
             where = match_keys(table, copy.key, selection.keys)
-            if self.context.site:
-                where += f" AND {SITE} = {quote_text(self.context.site)}"
+            if self.context.scope:
+                where += f" AND {self._db.scope_condition}"
             async with contextlib.aclosing(read_table(self._db, table, where)) as blocks:
                 async for block in blocks:
                     yield Batch(copy.stream, Columns(block), None, None, block.nbytes, schema=table.schema)
@@ -498,7 +497,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         if stored is None:
             return 0
         is_exact = stored.name != name or stored.engine == "MergeTree"  # merges change the rows of other engines
-        where = f" WHERE {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
+        where = f" WHERE {self._db.scope_condition}" if self.context.scope else ""
         limit = f" LIMIT {copy.count_limit:d}" if copy.count_limit else ""
         rows = f"(SELECT 1 FROM {quote_name(name)}{where}{limit})"  # noqa: S608 -- quoted
         return await self._db.count_rows(rows) if is_exact else None

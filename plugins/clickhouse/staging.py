@@ -56,12 +56,12 @@ class TableStager:
         """Start from the columns of the destination, and those that other shards have staged."""
         context = self._preparer.context
         key = self.write.key if self.write.layout else ()
-        self._fixed = stored if stored and (context.site or not stored.is_made) else None
+        self._fixed = stored if stored and (context.scope or not stored.is_made) else None
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
         self._evolution = SchemaEvolution(
             context,
             Schema(tuple(replace(field, nullable=True) if field.name in key else field for field in known.values())),
-            choose_field=choose_shared_field if context.site else choose_field,
+            choose_field=choose_shared_field if context.scope else choose_field,
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
             key=key,

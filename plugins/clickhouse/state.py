@@ -46,7 +46,7 @@ class Transfer(msgspec.Struct, omit_defaults=True):
     """Adds the rows of the table `prepared` to the table `layout + name`, or `replaces` them.
 
     `added`: the columns to add first. `is_load`: the table is a hidden one of a mirror, and has no view.
-    `site`: the table is shared, and only this partition is replaced. `empties`: it is replaced by no rows.
+    `partition`: the table is shared, and only this one is replaced. `empties`: it is replaced by no rows.
     """
 
     prepared: str
@@ -55,7 +55,7 @@ class Transfer(msgspec.Struct, omit_defaults=True):
     replaces: bool = False
     added: list[Field] = []
     is_load: bool = False
-    site: str = ""
+    partition: str = msgspec.field(default="", name="site")
     empties: bool = False
 
 
@@ -199,17 +199,21 @@ class StateStore:
                 await self._db.execute(statement, query_id=transfer.prepared)
         except CollectError:
             tables = await describe_tables(self._db, [transfer.prepared, target])
-            if transfer.site and len(tables) == 2 and tables[target].native.keys() - tables[transfer.prepared].native:
-                await self._finish_transfer(transfer)  # another site has just added a column
-            elif transfer.prepared in tables and ((transfer.replaces and not transfer.site) or target in tables):
+            if (
+                transfer.partition
+                and len(tables) == 2
+                and tables[target].native.keys() - tables[transfer.prepared].native
+            ):
+                await self._finish_transfer(transfer)  # another scope has just added a column
+            elif transfer.prepared in tables and ((transfer.replaces and not transfer.partition) or target in tables):
                 raise  # otherwise another writer has finished it, or `min_rows` will reveal the dropped table
         await self.drop_table(transfer.prepared, query_id=transfer.prepared)
 
     async def _list_statements(self, transfer: Transfer) -> list[str]:
         prepared = quote_name(transfer.prepared)
         target = quote_name(transfer.layout + transfer.name)
-        if transfer.site:
-            return await self._list_site_statements(transfer)
+        if transfer.partition:
+            return await self._list_scope_statements(transfer)
         has_view = transfer.layout and not transfer.is_load
         view = (
             [build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
@@ -228,10 +232,10 @@ class StateStore:
             ),
         ]
 
-    async def _list_site_statements(self, transfer: Transfer) -> list[str]:
+    async def _list_scope_statements(self, transfer: Transfer) -> list[str]:
         """Both tables must have the same columns. Each statement names the prepared table, to stop a frozen writer."""
         name = transfer.layout + transfer.name
-        site = quote_text(transfer.site)
+        partition = quote_text(transfer.partition)
         prepared = transfer.prepared
         target = quote_name(name)
         tables = await describe_tables(self._db, [prepared, name])
@@ -244,10 +248,10 @@ class StateStore:
             f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(name)} {native}" for name, native in lacking
         ]
         if transfer.empties:
-            return [*added, f"ALTER TABLE {target} MOVE PARTITION {site} TO TABLE {prepared}"]
+            return [*added, f"ALTER TABLE {target} MOVE PARTITION {partition} TO TABLE {prepared}"]
         if transfer.replaces:
-            return [*added, f"ALTER TABLE {target} REPLACE PARTITION {site} FROM {prepared}"]
-        return [*added, f"ALTER TABLE {prepared} MOVE PARTITION {site} TO TABLE {target}"]
+            return [*added, f"ALTER TABLE {target} REPLACE PARTITION {partition} FROM {prepared}"]
+        return [*added, f"ALTER TABLE {prepared} MOVE PARTITION {partition} TO TABLE {target}"]
 
 
 def build_view(name: str, layout: str) -> str:

@@ -3,7 +3,7 @@
 A new column is added to the destination. A wider type is not, because a writer that was frozen could later narrow it
 again. The stored rows are copied into the prepared table instead, which then replaces the destination.
 
-A table that sites share is partitioned by `_site`. It is never replaced, so its columns keep their types.
+A table that scopes share is partitioned by the scope's column. It is never replaced, so its columns keep their types.
 """
 # ruff: noqa: S608 -- names are quoted
 
@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
-from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import build_foreign_rows_error, check_added_values, explain_lost_values
 from plugins.clickhouse.columns import (
@@ -40,7 +39,7 @@ from plugins.clickhouse.state import (
     build_view,
 )
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.sites import name_sites_owner
+from plugins.tables.scopes import name_shared_owner
 
 
 @dataclasses.dataclass
@@ -75,12 +74,12 @@ class StagedWrite:
 async def find_storage(db: Connection, name: str) -> Table | None:
     """Describe the table that stores the rows: the one behind the sink's view, or else the one with this name.
 
-    If sites share it, `rows` counts those of this site.
+    If scopes share it, `rows` counts those of this scope.
     """
     tables = await describe_tables(db, [layout + name for layout in LAYOUTS])
     for table in tables.values():
-        if db.site and table.partitioned_by == SITE:
-            table.rows = await db.count_rows(f"{quote_name(table.name)} WHERE {SITE} = {quote_text(db.site)}")
+        if db.scope and table.partitioned_by == db.scope.column:
+            table.rows = await db.count_rows(f"{quote_name(table.name)} WHERE {db.scope_condition}")
     visible = tables.get(name)
     if not (visible.engine == "View" and visible.is_made if visible else name.startswith(INTERNAL_PREFIX)):
         return visible
@@ -114,12 +113,12 @@ def _match_filled(field: Field) -> str:
     )
 
 
-def _require_types(stored: Table, fields: Sequence[Field]) -> None:
-    """Raise Permanent if another site has added a column whose type cannot hold the staged values."""
+def _require_types(stored: Table, fields: Sequence[Field], noun: str) -> None:
+    """Raise Permanent if another scope has added a column whose type cannot hold the staged values."""
     columns = stored.schema.index_fields()
     for field in fields:
         if types.widen_type(column := columns[field.name].type, field.type) != column:
-            reason = f"the field {field.name!r} is {field.type}, but another site has created its column as {column}"
+            reason = f"the field {field.name!r} is {field.type}, but another {noun} has created its column as {column}"
             remedy = "change the column, or name a type in the sink's `types` and load the table again"
             raise Permanent(f"{reason}; {remedy}", code="schema-changed")
 
@@ -141,8 +140,8 @@ class TablePreparer:
 
     async def claim_table(self, write: StagedWrite, stored: Table | None) -> None:
         """Make the task the owner of a table without rows. Raises Permanent if it must not write to the table."""
-        if self.context.site and not write.is_load:
-            await self._claim_for_sites(write, stored)
+        if self.context.scope and not write.is_load:
+            await self._claim_for_scopes(write, stored)
             return
         if write.layout:
             refuse_user_table(write.name, stored)
@@ -170,14 +169,14 @@ class TablePreparer:
         if twins := await self.db.fetch_rows(f"{query} AND {is_twin}"):
             raise build_twin_error("table", name, twins[0][0])
 
-    async def _claim_for_sites(self, write: StagedWrite, stored: Table | None) -> None:
+    async def _claim_for_scopes(self, write: StagedWrite, stored: Table | None) -> None:
         owners = StateStore(self.db, "", write.name)
-        sites = name_sites_owner(self.store.task)
-        while (owner := await owners.read_state()).identity != sites and stored is None:
+        shared = name_shared_owner(self.store.task)
+        while (owner := await owners.read_state()).identity != shared and stored is None:
             await self._refuse_twin(write.name)
-            await owners.commit_state(replace(owner, identity=sites))
-        if stored is not None and (owner.identity != sites or stored.partitioned_by != SITE):
-            reason = f"table {stored.name!r} was not created by the sites of this task"
+            await owners.commit_state(replace(owner, identity=shared))
+        if stored is not None and (owner.identity != shared or stored.partitioned_by != self.context.scope.column):
+            reason = f"table {stored.name!r} was not created by the {self.context.scope.noun}s of this task"
             raise Permanent(f"{reason}; choose another table, or drop it", code="table-taken")
         if stored is not None:
             self._check_structure(write, stored)
@@ -203,7 +202,7 @@ class TablePreparer:
         write.columns = sorted({name for table in staged.values() for name in table.native})
         await self._protect_added_values(write.visible or write.name, write.columns, state)
         write.kept = await self.choose_kept_columns(write, stored, [*staged.values()], state)
-        if self.context.site and not write.is_load:
+        if self.context.scope and not write.is_load:
             return await self.prepare_partition(write, [*staged.values()], state)
         if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
             stored = None
@@ -237,17 +236,17 @@ class TablePreparer:
         if not new or (stored := await find_storage(self.db, name)) is None:
             return
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
-        owner = name_sites_owner(self.store.task) if self.context.site else self.store.task
+        owner = name_shared_owner(self.store.task) if self.context.scope else self.store.task
         if filled and (await StateStore(self.db, "", name).read_state()).identity == owner:
             check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True, defaulted=stored.defaulted)
 
     async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
-        """List those of the columns that have values. A site sees its own rows."""
-        site = f" AND {SITE} = {quote_text(self.context.site)}" if self.context.site else ""
+        """List those of the columns that have values. A scope sees its own rows."""
+        own = f" AND {self.db.scope_condition}" if self.context.scope else ""
         return [
             field.name
             for field in fields
-            if await self.db.count_rows(f"{quote_name(stored.name)} WHERE {_match_filled(field)}{site}")
+            if await self.db.count_rows(f"{quote_name(stored.name)} WHERE {_match_filled(field)}{own}")
         ]
 
     async def choose_kept_columns(
@@ -259,7 +258,7 @@ class TablePreparer:
         own = {*state.written[write.name], *stored.computed, *(name for table in staged for name in table.native)}
         others = [field for field in stored.schema.fields if field.name not in own]
         table = quote_name(stored.name)
-        is_remade = write.layout or self.context.site or (write.starts_over and stored.is_made)
+        is_remade = write.layout or self.context.scope or (write.starts_over and stored.is_made)
         has_key = all(name in stored.native and name in part.native for name in write.key for part in staged)
         if others and write.key and has_key and not is_remade:
             key = ", ".join(map(quote_name, write.key))
@@ -277,8 +276,8 @@ class TablePreparer:
         if (stored := await self._extend_shared_table(write, sources)) is None:
             return None
         fields = [*stored.schema.fields]
-        site = self.context.site
-        transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, site=site)
+        partition = self.context.scope.value
+        transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, partition=partition)
         await self._copy_structure(transfer.prepared, stored, [], [])
         for order, name in enumerate(write.staged):
             staged = next((table for table in sources if table.name == name), None)
@@ -291,9 +290,9 @@ class TablePreparer:
         return transfer, count_lasting_rows(replace(stored, rows=rows + kept))
 
     async def _extend_shared_table(self, write: StagedWrite, sources: list[Table]) -> Table | None:
-        """Create the table and its view, and add the columns of the sources. Other sites may be doing the same."""
+        """Create the table and its view, and add the columns of the sources. Other scopes may be doing the same."""
         needed = [field for table in sources for field in table.schema.fields]
-        required = (SITE, *write.key) if write.layout else (SITE,)
+        required = (self.context.scope.column, *write.key) if write.layout else (self.context.scope.column,)
         columns = {
             field.name: choose_shared_field(replace(field, nullable=field.name not in required)) for field in needed
         }
@@ -303,7 +302,9 @@ class TablePreparer:
             await self.claim_table(write, stored)
             if stored is None:
                 await self._create_table(
-                    Transfer(quote_name(name), "", write.layout, site=self.context.site), [*columns.values()], write.key
+                    Transfer(quote_name(name), "", write.layout, partition=self.context.scope.value),
+                    [*columns.values()],
+                    write.key,
                 )
             elif added := [
                 replace(field, nullable=True) for field in columns.values() if field.name not in stored.native
@@ -311,7 +312,7 @@ class TablePreparer:
                 additions = ", ".join(f"ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in added)
                 await self.db.execute(f"ALTER TABLE {quote_name(name)} {additions}", query_id=turn)
             elif not write.layout or await self._has_current_view(write.name, stored):
-                _require_types(stored, needed)
+                _require_types(stored, needed, self.context.scope.noun)
                 return stored
             if write.layout:
                 await self.claim_table(write, (await describe_tables(self.db, [name])).get(name))
@@ -346,7 +347,9 @@ class TablePreparer:
         ]
         engine = f"ReplacingMergeTree({VERSION}, {DELETED})" if transfer.layout == VERSIONS else "MergeTree"
         order = [quote_name(name) for name in key if any(field.name == name for field in fields)]
-        shared, partition = ("IF NOT EXISTS", f"PARTITION BY {SITE}") if transfer.site else ("", "")
+        shared, partition = (
+            ("IF NOT EXISTS", f"PARTITION BY {self.context.scope.column}") if transfer.partition else ("", "")
+        )
         await self.db.execute(
             f"CREATE TABLE {shared} {transfer.prepared} ({', '.join(columns)}) ENGINE = {engine} {partition} "
             f"ORDER BY ({', '.join(order)}) SETTINGS allow_nullable_key = 1, {DURABLE} COMMENT '{MARK}'"

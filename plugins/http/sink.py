@@ -136,7 +136,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
             )
         )
         if response.status in REJECTION_STATUSES and len(records) == 1:
-            reason = response.summary.removeprefix(f"{response.request}: ") if self.context.site else response.summary
+            reason = response.summary.removeprefix(f"{response.request}: ") if self.context.scope else response.summary
             raise RecordError(records[0], reason, code=f"http-{response.status}")
         classify_response(response, (), self.context.clock())
         self._sent |= set(map(id, records))

@@ -38,7 +38,7 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     A commit that replaces all rows also replaces the columns of the sink. Those of the user always stay as they are.
     """
     staged = pending.staged
-    starts_afresh = bool(pending.replaces and staged.columns and not table.context.site)
+    starts_afresh = bool(pending.replaces and staged.columns and not table.context.scope)
     fixed = snapshot.list_fixed_columns() if snapshot else []
     stored = Schema(tuple(fixed)) if snapshot is None or starts_afresh else snapshot.schema
     if snapshot and staged.columns and (snapshot.is_user_table() or not starts_afresh):
@@ -74,13 +74,14 @@ def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Seq
 
 def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Field, old: Field | None) -> Field | None:
     """Return the column for a field; None if it has no type yet. Such a column appears with its first value."""
-    if table.context.site and not _has_plain_names(field):  # it could make the table unreadable for all sites
+    if table.context.scope and not _has_plain_names(field):  # it could make the table unreadable for all scopes
         reason = f"the field {field.name!r} has an empty name, or one with a control character"
         raise Permanent(f"{reason}; rename it with the transform `fields`", code="column")
     if old and old.type == field.type:
         return old
     if old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
-        reason = f"the field {field.name!r} needs the type {field.type}, but other sites store {old.type}"
+        noun = table.context.scope.noun
+        reason = f"the field {field.name!r} needs the type {field.type}, but other {noun}s store {old.type}"
         raise Permanent(f"{reason}; convert it with the transform `fields`", code="schema-changed")
     if table.choose_type(field.type) != field.type:
         raise build_conflict_error(field.name, f"it would need the type {field.type}")
@@ -101,7 +102,7 @@ def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: Sta
     new = {*staged.written} - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
     if not (new and record.written and (is_own or staged.key) and (snapshot := table.load_own())):
         return
-    columns = snapshot.list_fixed_columns() if is_own and not table.context.site else snapshot.schema.fields
+    columns = snapshot.list_fixed_columns() if is_own and not table.context.scope else snapshot.schema.fields
     added = Schema(tuple(field for field in columns if field.name.lower() in new))
     filled = set[str]()
     for file in snapshot.files:
@@ -200,7 +201,7 @@ class TableEdit:
         if pending.replaces:
             self._files = {}
             match_key = staged.key or self._choose_match_key(staged, kept)
-        if pending.replaces and not self._table.context.site:
+        if pending.replaces and not self._table.context.scope:
             self._exact_types |= staged.exact_types
         self._exact_types = merge_exact_types([self._exact_types, staged.exact_types])
         if staged.columns:
@@ -235,7 +236,7 @@ class TableEdit:
         return ()
 
     def _widen_other_files(self) -> None:
-        """Give the files of the other sites the new types. They stay out of `_files`, so nothing else touches them."""
+        """Give the files of the other scopes the new types. They stay out of `_files`, so nothing else touches them."""
         own = self._files
         self._files = {}
         for file in self._snapshot.other_files if self._snapshot else ():
@@ -243,7 +244,8 @@ class TableEdit:
             try:
                 self._replace_files([file], self._read_rows(file))
             except Permanent as error:  # its text may have a value
-                reason = "a column needs a wider type, but the rows of another site cannot be converted"
+                noun = self._table.context.scope.noun
+                reason = f"a column needs a wider type, but the rows of another {noun} cannot be converted"
                 raise Permanent(f"{reason}; convert the field with the transform `fields`", code=error.code) from None
         self._widened = [*self._files.values()]
         self._files = own

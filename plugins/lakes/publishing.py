@@ -18,7 +18,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
-from collect_node.plugin.context import SITE
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
@@ -39,9 +38,9 @@ from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
-MAX_COMMIT_ATTEMPTS = MAX_SITE_ATTEMPTS = 10
-SITES_FILE = f"{STATE_FOLDER}/sites"
-"""Names the task whose sites share the table."""
+MAX_COMMIT_ATTEMPTS = MAX_SCOPE_ATTEMPTS = 10
+SCOPES_FILE = f"{STATE_FOLDER}/sites"
+"""Names the task whose scopes share the table. The file has this name since version 3.0."""
 EXPIRY_INTERVAL = 3600
 """The most seconds between two searches for expired snapshots, while a task commits."""
 TRUNCATION = StagedRows(files=[StagedFile("", "truncation")])
@@ -61,30 +60,31 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
     snapshot = table.load_own()
-    if table.context.site:
-        _claim_for_sites(table, snapshot)
+    if table.context.scope:
+        _claim_for_scopes(table, snapshot)
     if snapshot and snapshot.obstacle:
         reason = f"the table cannot be written, because {snapshot.obstacle}"
         raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="sink-unwritable")
     return snapshot
 
 
-def _claim_for_sites(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
-    """Reserve a new table for the sites of a task. Raises Permanent if it is somebody else's."""
+def _claim_for_scopes(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
+    """Reserve a new table for the scopes of a task. Raises Permanent if it is somebody else's."""
     store = table.store
     owner = table.owner.encode()
-    if snapshot is None and not (store.has_file(SITES_FILE) or store.has_file(OWNER_FILE)):
+    if snapshot is None and not (store.has_file(SCOPES_FILE) or store.has_file(OWNER_FILE)):
         store.make_folder(STATE_FOLDER)
-        store.create_exclusive(SITES_FILE, owner)
-    if store.read_file(SITES_FILE) != owner or (snapshot and SITE not in snapshot.partition):
-        reason = f"it is not a table that the sites of this task have created, partitioned by {SITE}"
+        store.create_exclusive(SCOPES_FILE, owner)
+    if store.read_file(SCOPES_FILE) != owner or (snapshot and table.context.scope.column not in snapshot.partition):
+        scope = table.context.scope
+        reason = f"it is not a table that the {scope.noun}s of this task have created, partitioned by {scope.column}"
         raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="table-taken")
 
 
-def _commit_for_site(table: LakeTable[Any], snapshot: Snapshot | None, change: TableCommit) -> bool:
-    """Commit after the other sites that were faster. The change stays valid while they only change their own rows."""
+def _commit_for_scope(table: LakeTable[Any], snapshot: Snapshot | None, change: TableCommit) -> bool:
+    """Commit after the other scopes that were faster. The change stays valid while they only change their own rows."""
     base = snapshot
-    for attempt in range(MAX_SITE_ATTEMPTS):
+    for attempt in range(MAX_SCOPE_ATTEMPTS):
         if table.commit(base, change):
             return True
         if snapshot is None or snapshot.schema.fields != change.schema.fields[: len(snapshot.schema.fields)]:
@@ -102,7 +102,7 @@ def _describe_own(snapshot: Snapshot) -> object:
 
 def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdit, change: TableCommit) -> bool:
     """Commit, and remove the files of the edit that the table does not get. After an error, it may have got them."""
-    is_done = _commit_for_site(table, snapshot, change) if table.context.site else table.commit(snapshot, change)
+    is_done = _commit_for_scope(table, snapshot, change) if table.context.scope else table.commit(snapshot, change)
     table.store.remove_files({*edit.written} - {file.name for file in change.added if is_done})
     return is_done
 
@@ -190,14 +190,14 @@ class TablePublisher:
         deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
         if record is None or deletes or not commit.continues:
             snapshot = load_writable(table)
-            is_empty = bool(table.context.site) or not (snapshot and snapshot.rows)  # a site sees no foreign rows
+            is_empty = bool(table.context.scope) or not (snapshot and snapshot.rows)  # a scope sees no foreign rows
             record = replace(record, is_owned=record.is_owned or is_empty) if record else None
             record = record or TableRecord(is_owned=is_empty or self._is_handed_over(table))
             if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
                 commit = _spare_foreign_rows(table, commit)
             choose_schema(table, snapshot, commit)
         if record.written and {*commit.staged.written} - {*record.written}:
-            is_own = bool(table.context.site) or (record.is_owned and not self.folder.list_other_writers())
+            is_own = bool(table.context.scope) or (record.is_owned and not self.folder.list_other_writers())
             protect_added_values(table, record, commit.staged, is_own=is_own)
         return record, commit
 

@@ -36,7 +36,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
-from collect_node.plugin.context import SITE, WriteReport
+from collect_node.plugin.context import WriteReport
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.runs import is_same_position, require_current_run
@@ -63,7 +63,7 @@ from plugins.lakes.state import (
 )
 from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
 from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.sites import name_sites_owner
+from plugins.tables.scopes import name_shared_owner
 
 if TYPE_CHECKING:
     from plugins.lakes.publishing import TablePublisher
@@ -131,7 +131,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if name not in self._tables:
             context = (await self._create_sink(name)).context if name and self._create_sink else self.context
             table = await self.table_class.open(context, name_writer(self._task))
-            table.owner = name_sites_owner(self._task)
+            table.owner = name_shared_owner(self._task)
             self._tables[name] = table
         return self._tables[name]
 
@@ -234,13 +234,13 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             snapshot = await self._run(load_writable, table := await self._open_table(name))
             if snapshot is None:
                 await self._refuse_twin(table)
-            keeps_columns = self.context.site or not (load or self._starts_afresh(name))
+            keeps_columns = self.context.scope or not (load or self._starts_afresh(name))
             stored = Schema()
             if snapshot:
                 stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
             is_new = snapshot is None or not (keeps_columns or snapshot.is_user_table())
             partition = self._choose_partition(batch, snapshot, is_new=is_new)
-            partition = [*dict.fromkeys([SITE, *partition])] if self.context.site else partition
+            partition = [*dict.fromkeys([self.context.scope.column, *partition])] if self.context.scope else partition
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known = stored.index_fields()
                 partition = staged.partition
@@ -319,7 +319,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """Check that the task has written rows into the table, and that nobody else has."""
         if (record := self._state.tables.get(name)) is None:
             return (name, "") in self._buffers or name in self._stored.tables
-        if self.context.site or (record.is_owned and not await self._run(self._publisher.folder.list_other_writers)):
+        if self.context.scope or (record.is_owned and not await self._run(self._publisher.folder.list_other_writers)):
             return True
         self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
         return False
@@ -471,7 +471,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def write_identity(self, task: str, identity: str) -> None:
         from plugins.lakes.publishing import load_writable
 
-        if self.context.site:  # leave nothing in the folder of a foreign table
+        if self.context.scope:  # leave nothing in the folder of a foreign table
             await self._open_task(task)
             await self._run(load_writable, await self._open_table(""))
         await self._update_state(task, lambda state: replace(state, identity=identity))

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
-from collect_node.plugin.context import SITE
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -162,7 +161,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
             has the name for a field of a struct, None for all items of a list or a map, and 1 for a value of a map.
         max_lengths: Text column -> the most characters that a value may have.
         handle: For the format's own use.
-        other_files: Set by `load_own` for a site: the files of the other sites, which `files` then lacks.
+        other_files: Set by `load_own` for a scope: the files of the other scopes, which `files` then lacks.
 
     """
 
@@ -248,7 +247,7 @@ class LakeTable(ABC, Generic[OptionsT]):
         options: Those of the plugin, with the name of the stream in place of `{stream}`.
         store: The folder `path`.
         writer: Names the task that writes, in letters, digits and `-`. Empty for a source.
-        owner: For a site: names all sites of the task.
+        owner: For a scope: names all scopes of the task.
 
     """
 
@@ -311,11 +310,11 @@ class LakeTable(ABC, Generic[OptionsT]):
         """Read the current snapshot, or an earlier one. Returns None if the table does not exist."""
 
     def load_own(self) -> Snapshot | None:
-        """Read the current snapshot. A table that sites share is partitioned by `_site`, so each has its own files."""
-        if (snapshot := self.load()) is None or not (site := self.context.site):
+        """Read the current snapshot. A shared table is partitioned by scope, so each has its own files."""
+        if (snapshot := self.load()) is None or not (scope := self.context.scope):
             return snapshot
-        own = [file for file in snapshot.files if file.partition.get(SITE) == site]
-        others = [file for file in snapshot.files if file.partition.get(SITE) != site]
+        own = [file for file in snapshot.files if file.partition.get(scope.column) == scope.value]
+        others = [file for file in snapshot.files if file.partition.get(scope.column) != scope.value]
         return msgspec.structs.replace(snapshot, files=own, other_files=others)
 
     @abstractmethod

@@ -18,10 +18,11 @@ from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Batch, Record, times
+from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
 from collect_node.plugin.values import to_json_value
 from plugins.mongodb.connection import Collection
-from plugins.mongodb.sites import SOURCE_ID, restore_id
+from plugins.mongodb.scopes import SOURCE_ID, restore_id
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.mongodb.values import decode_documents
 from plugins.mongodb.verify import record_deletions
@@ -46,7 +47,7 @@ class CollectionCopy:
 
     `live`: selects the documents that are not marked as deleted. `written`: the fields that the task has ever written.
     The others are the user's, so they are neither compared nor repaired. None: the task has never written here.
-    `has_own_ids`: the `_id` of the source is stored as `_source_id`. `site`: see `plugins.mongodb.sites`.
+    `has_own_ids`: the `_id` of the source is stored as `_source_id`. `scope`: see `plugins.mongodb.scopes`.
     """
 
     target: Collection
@@ -54,7 +55,7 @@ class CollectionCopy:
     live: Mapping[str, Any]
     written: set[str] | None
     has_own_ids: bool = False
-    site: str = ""
+    scope: Scope = NO_SCOPE
 
     async def has_key_index(self) -> bool:
         indexes = (await self.target.index_information()).values()
@@ -76,7 +77,7 @@ class CollectionCopy:
                         names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
-                    if self.site:
+                    if self.scope:
                         records = [*map(restore_id, records)]
                     elif self.has_own_ids:
                         for record in records:
@@ -106,7 +107,7 @@ class CollectionCopy:
     def _match_key(self, key: Sequence[Any], *, numbers: bool) -> dict[str, Any]:
         forms = (_list_forms(value, numbers=numbers) for value in key)
         match: dict[str, Any] = {field: {"$in": values} for field, values in zip(self.key, forms, strict=True)}
-        if self.site and (own := match.pop("_id", None)):
+        if self.scope and (own := match.pop("_id", None)):
             match["$or"] = [{"_id._id": own}, {SOURCE_ID: own}]
         return match
 

@@ -21,7 +21,6 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
-from collect_node.plugin.context import SITE
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.tables import (
     DELETED_AT,
@@ -30,7 +29,7 @@ from collect_node.plugin.tables import (
 )
 from plugins.mongodb.connection import Collection, translate_mongo_errors
 from plugins.mongodb.runs import require_newest_run
-from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
+from plugins.mongodb.scopes import SOURCE_ID, TASKS, find_replaced, match_scope, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
 from plugins.mongodb.upserts import (
     Upsert,
@@ -86,7 +85,7 @@ class ChangeCollections:
         self._indexed: set[tuple[str, tuple[str, ...]]] = set()
         self._expected: dict[str, str] = {}
         """The collections that the next commit needs -> the visible one for which each stands."""
-        self._site = self.plugin.site
+        self._scope = self.plugin.scope
         self._claimed = set[str]()
         self._visible: dict[str, UpsertTarget] = {}
         self.count = 0
@@ -110,20 +109,20 @@ class ChangeCollections:
         name = self.pattern.name
         opened = (self.context.generation, self.context.run)
         if STREAM_PLACEHOLDER not in name:
-            await self._claim_for_sites(name)
+            await self._claim_for_scopes(name)
         await require_newest_run(self.pattern, self.context)
         await self._update_state(name, writer=self._fence["writer"], opened=opened, min_documents=0)
         await self._finish_swaps((await self._get_state(name)).get("swaps", []))
 
-    async def _claim_for_sites(self, name: str) -> None:
-        if self._site and name not in self._claimed:
-            await open_collection(self._database[name], self.context.task)
+    async def _claim_for_scopes(self, name: str) -> None:
+        if self._scope and name not in self._claimed:
+            await open_collection(self._database[name], self.context.task, self._scope)
             self._claimed.add(name)
 
     async def _open_visible(self, name: str) -> None:
         if name not in self._visible:
             await refuse_case_twin(self._database[name])
-            await self._claim_for_sites(name)
+            await self._claim_for_scopes(name)
             self._visible[name] = UpsertTarget(self._database[name], self.context.task, self.plugin)
 
     # ---- the batches
@@ -134,7 +133,7 @@ class ChangeCollections:
             return move_source_id(record)
         dropped = CHANGE_FIELDS if self.on_delete == "delete" else ()
         record = {name: value for name, value in record.items() if name not in dropped}
-        return move_source_id(record) if has_own_ids(key) and not self._site else record
+        return move_source_id(record) if has_own_ids(key) and not self._scope else record
 
     async def add_batch(self, batch: Batch, documents: Sequence[bytes]) -> None:
         """Keep a batch for the next commit. `documents`: its records after `convert_record`, encoded."""
@@ -163,7 +162,7 @@ class ChangeCollections:
             self._writes[object()] = [_Write(target, None)]
         elif not step.action:
             key = batch.schema.key if self.context.mode == "upsert" else ()
-            key = ("_id",) if key and self._site else key
+            key = ("_id",) if key and self._scope else key
             await self._create_key_index(target, key)
             appends = self.context.mode != "upsert" and not step.load
             await self._visible[name].claim_fields(batch.records, appends=appends)
@@ -280,7 +279,7 @@ class ChangeCollections:
 
     async def _copy_other_fields(self, name: str, hidden: str, key: Sequence[str]) -> None:
         """Give the documents of a load the values of the fields that the task has never written."""
-        keyed = match_site(self._site) | {field: {"$ne": None} for field in key}
+        keyed = match_scope(self._scope) | {field: {"$ne": None} for field in key}
         if kept := await self._visible[name].find_other_fields(keyed):
             merge = {"into": hidden, "on": [*key], "whenMatched": "merge", "whenNotMatched": "discard"}
             steps: list[dict[str, Any]] = [{"$match": keyed}, {"$replaceWith": select_fields([*key, *kept])}]
@@ -290,7 +289,7 @@ class ChangeCollections:
         from pymongo import DeleteMany, UpdateMany
 
         deletes = self.on_delete == "delete"
-        rest = match_site(self._site) | ({} if deletes else {CHANGE: {"$ne": "delete"}})
+        rest = match_scope(self._scope) | ({} if deletes else {CHANGE: {"$ne": "delete"}})
         cursor = self._database[name].with_options(codec_options=RAW_OPTIONS).find(rest, {"_id": 1})
         async with cursor:
             while documents := await cursor.to_list(TRANSACTION_WRITES // 10):
@@ -303,9 +302,9 @@ class ChangeCollections:
         expected = self._expected
         self._expected = {}
         existing = await self._database.list_collection_names(filter={"name": {"$in": [*expected]}}) if expected else []
-        for name in (name for target, name in expected.items() if self._site and target == name and name in existing):
+        for name in (name for target, name in expected.items() if self._scope and target == name and name in existing):
             if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
-                existing.remove(name)  # another site has created it again
+                existing.remove(name)  # another scope has created it again
         for target in expected.keys() - {*existing}:
             with self._names.blame(target):
                 raise Permanent(
@@ -324,7 +323,7 @@ class ChangeCollections:
         """Check whether a collection has documents that this task has not written as a mirror."""
         visible = self._database[name]
         task = self.context.task
-        if self._site or not await visible.find_one({}, {"_id": 1}):
+        if self._scope or not await visible.find_one({}, {"_id": 1}):
             return False
         if await has_other_writer(visible, task):
             return True
@@ -352,7 +351,7 @@ class ChangeCollections:
                 f"exact copy, drop it and {self.plugin.refresh}"
             )
         else:
-            for index in [] if self._site else await (await visible.list_indexes()).to_list():
+            for index in [] if self._scope else await (await visible.list_indexes()).to_list():
                 if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in indexes.values()):
                     await self._database.command("createIndexes", hidden.name, indexes=[index])
             has_key = KEY_INDEX in indexes or KEY_INDEX not in await visible.index_information()
@@ -361,8 +360,8 @@ class ChangeCollections:
                 mark |= {DELETED_AT: {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}} if DELETED_AT in mark else {}
                 merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
                 keyed = (
-                    {SITE: self._site, f"_id.{SITE}": self._site}
-                    if self._site
+                    {self._scope.column: self._scope.value, f"_id.{self._scope.column}": self._scope.value}
+                    if self._scope
                     else {name: {"$ne": None} for name in key}
                 )
                 await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
@@ -375,8 +374,8 @@ class ChangeCollections:
             name = swap["name"]
             hidden = self._database[swap["hidden"]]
             await self._update_state(name, mirrored=True, shared=swap["shared"])
-            if self._site:
-                await self._replace_site(name, hidden, swaps)
+            if self._scope:
+                await self._replace_scope(name, hidden, swaps)
             elif swap["shared"]:
                 own_id = [] if swap["key"] == ["_id"] else [{"$unset": "_id"}]
                 await hidden.aggregate(
@@ -391,15 +390,15 @@ class ChangeCollections:
         if swaps:
             await self._store_writes([])
 
-    async def _replace_site(self, name: str, hidden: Collection, swaps: Sequence[dict[str, Any]]) -> None:
-        """Make the site's documents those of a load. If that is gone, an earlier writer has done so."""
+    async def _replace_scope(self, name: str, hidden: Collection, swaps: Sequence[dict[str, Any]]) -> None:
+        """Make the scope's documents those of a load. If that is gone, an earlier writer has done so."""
         from pymongo import DeleteMany
 
         if await read_collection_id(hidden) is not None:
-            await open_collection(visible := self._database[name], self.context.task)
+            await open_collection(visible := self._database[name], self.context.task, self._scope)
             await self._update_state(name, uuid=await read_collection_id(visible))
             await hidden.aggregate([{"$merge": {"into": name, "whenMatched": "replace"}}])
-            async for query in find_replaced(visible, self._site, hidden, "_id", {"found": []}):
+            async for query in find_replaced(visible, self._scope, hidden, "_id", {"found": []}):
                 await self._store_writes([_Write(name, DeleteMany(query))], swaps=swaps)
 
 

@@ -13,11 +13,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
+from collect_node.plugin.context import Scope
 from collect_node.plugin.runs import rank_run, require_current_run
 from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_missed_deletes
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
-from plugins.mongodb.sites import DELETE_CHUNK, TASKS, match_site
+from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
@@ -108,7 +109,7 @@ class SeenKeys:
         task = {**_match_task(self._target, run.task), "refresh": run.generation}
         if not (run.complete and await tasks.find_one(task)):
             return
-        if (kept := await self._count_unseen(run, on_delete, context.site)) > 0:
+        if (kept := await self._count_unseen(run, on_delete, context.scope)) > 0:
             context.warn(
                 f"the collection {self._target.name!r} keeps {format_count(kept, 'document')} that this run did not "
                 "copy, because an upsert into MongoDB does not remove them when it starts over; delete them yourself, "
@@ -118,14 +119,14 @@ class SeenKeys:
         if on_delete == "keep":
             await self._keys.delete_many(self._owner)
 
-    async def _count_unseen(self, run: RunSummary, on_delete: OnDelete, site: str) -> int:
+    async def _count_unseen(self, run: RunSummary, on_delete: OnDelete, scope: Scope) -> int:
         live = {DELETED_AT: None} if on_delete == "soft_delete" else {}
-        documents = await self._target.count_documents({**live, **match_site(site)})
+        documents = await self._target.count_documents({**live, **match_scope(scope)})
         seen: int = await self._keys.count_documents({**self._owner, "run": {"$gte": run.run}})
         return documents - seen
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
-        if (missed := await self._count_unseen(run, on_delete, context.site)) > 0:
+        if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
             remedy = f"empty the collection and {context.refresh}"
             context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
 
@@ -157,7 +158,7 @@ class SeenKeys:
 
 
 async def erase_keys(target: Collection, field: str, conditions: Sequence[dict[str, Any]], task: str) -> None:
-    """Forget the keys that have an erased value. A site has its key inside `_id`."""
+    """Forget the keys that have an erased value. A scope has its key inside `_id`."""
     paths = (f"_id.key.{field}", f"_id.key._id.{field}")
     erased = [{path: condition} for path in paths for condition in conditions]
     await target.database[KEYS].delete_many({"collection": target.name, "task": task, "$or": erased})

@@ -8,7 +8,7 @@ See `plugins.mongodb.upserts` for the documents, and `plugins.mongodb.runs` for 
 `append` and `replace` write into a staging collection until the run is published; see `plugins.mongodb.staging`.
 
 The records of a source that captures changes take another way; see `plugins.mongodb.mirror`. For a collection that
-sites share, see `plugins.mongodb.sites`.
+scopes share, see `plugins.mongodb.scopes`.
 
 Positions are in the collection `_collect_positions`, one document for each shard.
 """
@@ -64,7 +64,7 @@ from collect_node.plugin.tables import (
 )
 from collect_node.plugin.types import NULL, Type
 from plugins.capabilities import ListsCopies
-from plugins.mongodb import runs, sites, validation, verify
+from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import (
     Collection,
     MongoConnection,
@@ -140,7 +140,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        site = self.context.site
+        scope = self.context.scope
         self._context = context
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
@@ -150,16 +150,16 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)
                 self._types = validation.list_declared_types(self._validator) | self.options.types
-            if site and not context.changes:
-                await sites.open_collection(self._target, context.task)
+            if scope and not context.changes:
+                await scopes.open_collection(self._target, context.task, self.context.scope)
             if context.changes:
                 await self._open_changes()
             elif context.mode == "upsert":
-                await verify.restart_emptied_upsert(self._target, context, site)
+                await verify.restart_emptied_upsert(self._target, context, scope)
                 return await self._open_upsert()
             else:
                 self._staging = StagingCollection(self._target, context)
-                await self._staging.open(is_shared=bool(site))
+                await self._staging.open(is_shared=bool(scope))
             return await self._load_checkpoint()
 
     async def _open_changes(self) -> None:
@@ -201,7 +201,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def _add_removals(self, batch: Batch, documents: Sequence[bytes]) -> None:
         is_soft = self.options.on_delete == "soft_delete"
         with translate_mongo_errors(self.options):
-            if not self.context.site and (
+            if not self.context.scope and (
                 self._has_joined or await verify.has_other_writer(self._target, self._context.task)
             ):
                 self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
@@ -212,7 +212,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         self._buffer.add(batch.end, removals, sum(map(len, documents)))
 
     def _list_key_fields(self, key: Sequence[str]) -> Sequence[str]:
-        return ["_id"] if self.context.site else key
+        return ["_id"] if self.context.scope else key
 
     async def _refuse_outdated(self, batch: Batch, upserts: Sequence[Upsert]) -> None:
         field = self._context.version_field
@@ -232,7 +232,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def _refuse_taken_ids(self, batch: Batch, documents: Sequence[bytes]) -> None:
         """Publishing replaces a document with the same `_id`, which must not happen to a document from elsewhere."""
         context = self._context
-        if context.replaces or self.context.site:
+        if context.replaces or self.context.scope:
             return
         ids = {
             index: build_upsert(documents[index], ["_id"]) for index, row in enumerate(batch.records) if "_id" in row
@@ -272,7 +272,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 on_delete = choose_on_delete(self.options.on_delete, changes=False)
                 await seen_keys.apply_on_delete(run, on_delete, self.context)
                 await seen_keys.finish_refresh(run, on_delete, self.context)
-            await verify.record_published_count(target, run, self.context.site)
+            await verify.record_published_count(target, run, self.context.scope)
 
     @staticmethod
     def is_case_sensitive(options: MongoSinkOptions) -> bool:
@@ -282,7 +282,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         if STREAM_PLACEHOLDER in self.options.url:  # each stream has another database
             return []
         with translate_mongo_errors(self.options):
-            return await (await self._mongo.get_database())[sites.TASKS].distinct("collection", {"task": task})
+            return await (await self._mongo.get_database())[scopes.TASKS].distinct("collection", {"task": task})
 
     async def read_content(self, task: str) -> SinkContent:
         with translate_mongo_errors(self.options):
@@ -293,7 +293,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
-            is_shared = not self.context.site and await verify.is_collection_shared(collection.target, copy.task)
+            is_shared = not self.context.scope and await verify.is_collection_shared(collection.target, copy.task)
         named = (
             choose_bson_field(Field(path, NULL), name) for path, name in self.options.types.items() if "." not in path
         )
@@ -306,7 +306,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             seeks=seeks,
             keeps_old_rows=stored.keeps_old_rows
             and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=False) == "keep"),
-            added_fields=("_id", sites.SOURCE_ID) if collection.has_own_ids else ("_id",),
+            added_fields=("_id", scopes.SOURCE_ID) if collection.has_own_ids else ("_id",),
             is_shared=is_shared,
             time_unit="ms",
         )
@@ -342,8 +342,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             on_delete = choose_on_delete(self.options.on_delete, changes=copy.changes)
             mark = {name: value for name, value in build_mark(on_delete).items() if copy.changes or name == DELETED_AT}
             collection = await self._open_copy(copy)
-            if self.context.site:
-                await sites.claim_collection(collection.target, copy.task)
+            if self.context.scope:
+                await scopes.claim_collection(collection.target, copy.task, self.context.scope)
             if collection.written is not None:
                 await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
             if encoded and copy.mode == "upsert" and not copy.changes and on_delete != "keep":
@@ -366,8 +366,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         target = await self._mongo.get_collection(name)
         written = await UpsertTarget(target, copy.task, self.context).read_written_fields()
         own_ids = copy.changes and has_own_ids(copy.key)
-        site = self.context.site
-        return CollectionCopy(target, copy.key, live | sites.match_site(site), written, own_ids, site)
+        scope = self.context.scope
+        return CollectionCopy(target, copy.key, live | scopes.match_scope(scope), written, own_ids, scope)
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0
@@ -387,21 +387,21 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def write_identity(self, task: str, identity: str) -> None:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            if self.context.site:
-                await sites.claim_collection(target, task)
+            if self.context.scope:
+                await scopes.claim_collection(target, task, self.context.scope)
             await verify.write_identity(target, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            return await verify.verify_published(target, task, self.context.site, accept=accept)
+            return await verify.verify_published(target, task, self.context.scope, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            await verify.restart_emptied_upsert(target, context, self.context.site)
+            await verify.restart_emptied_upsert(target, context, self.context.scope)
             return await verify.verify_shards(target, context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
@@ -409,7 +409,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         if erasure.field.startswith("$"):  # an operator, which may match every document
             return 0
         wanted = {"$or": [{erasure.field: condition} for condition in _build_erase_conditions(erasure)]}
-        wanted |= sites.match_site(self.context.site)
+        wanted |= scopes.match_scope(self.context.scope)
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             count = await target.count_documents(wanted)
@@ -418,7 +418,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             await verify.record_deletions(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
-            await verify.record_erasure(target, erasure.task, self.context.site, deleted)
+            await verify.record_erasure(target, erasure.task, self.context.scope, deleted)
             await runs.erase_keys(target, erasure.field, _build_erase_conditions(erasure), erasure.task)
             return deleted
 
@@ -443,13 +443,13 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         checkpoint = await self._load_checkpoint()
         await runs.fence_older_runs(self._target, context)
         self._transactions = await self._has_transactions()
-        self._has_joined = not self.context.site and await verify.has_joined_collection(self._target, context.task)
+        self._has_joined = not self.context.scope and await verify.has_joined_collection(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
         is_refresh = await runs.track_refresh(self._target, context)
         if is_refresh or choose_on_delete(self.options.on_delete, changes=False) != "keep":
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
             await self._seen_keys.create_index()
-        if not self.context.site:
+        if not self.context.scope:
             await self._create_key_index(context.key)
         return checkpoint
 
@@ -493,7 +493,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         key = self._context.key if self._changes is None else batch.schema.key
         documents = [self._encode_record(record, encoder, key) for record in batch.records]
         if self._changes is not None and has_own_ids(key) and (moved := sum("_id" in row for row in batch.records)):
-            self.context.count_changed_values("_id", f"it is not the key, so it was stored as {sites.SOURCE_ID}", moved)
+            self.context.count_changed_values(
+                "_id", f"it is not the key, so it was stored as {scopes.SOURCE_ID}", moved
+            )
         for (field, reason), count in encoder.changed.items():
             self.context.count_changed_values(field, reason, count)
         return documents
@@ -505,7 +507,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
             encoder.check_key(record, key)
-            finish = functools.partial(self._qualify_id, key) if self.context.site else None
+            finish = functools.partial(self._qualify_id, key) if self.context.scope else None
             data = encoder.encode_record(record if changes is None else changes.convert_record(record, key), finish)
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
@@ -516,7 +518,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         return data
 
     def _qualify_id(self, key: Sequence[str], document: Record) -> Record:
-        document = sites.qualify_id(document, self.context.site, key if self._context.mode == "upsert" else ())
+        document = scopes.qualify_id(document, self.context.scope, key if self._context.mode == "upsert" else ())
         return document if self._staging is None else {"_id": bson.ObjectId(), **document}  # publishing looks it up
 
     async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:

@@ -24,6 +24,7 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, PluginContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin.context import Scope
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
@@ -33,7 +34,7 @@ from collect_node.plugin.runs import (
 )
 from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
 from plugins.mongodb.connection import Collection, has_transactions
-from plugins.mongodb.sites import TASKS, find_replaced, match_site
+from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
 from plugins.mongodb.upserts import FIELDS, UpsertTarget, select_fields
 from plugins.tables.names import INTERNAL_PREFIX
 
@@ -109,7 +110,7 @@ async def publish_run(target: Collection, run: RunSummary, plugin: PluginContext
 async def _publish_staged_records(
     target: Collection, run: RunSummary, run_document: dict[str, Any], plugin: PluginContext
 ) -> None:
-    site = plugin.site
+    scope = plugin.scope
     runs = target.database[RUNS]
     if run_document["state"] == "dropped":
         if run.replaces:
@@ -122,13 +123,13 @@ async def _publish_staged_records(
         return  # a late run that only appends can still be added
     replaces = publication is Publication.REPLACE
     is_first = before is None and run_document["state"] == "open"
-    if replaces and is_first and not site and await _has_foreign_documents(target, run.task):
+    if replaces and is_first and not scope and await _has_foreign_documents(target, run.task):
         raise build_foreign_rows_error(f"the collection {target.name!r}")
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
     has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
     kept = await _plan_kept_values(target, run, plugin) if replaces and has_own_documents else []
     if (
-        not await _move_staged_records(target, run, run_document, site, replaces=replaces, kept=kept)
+        not await _move_staged_records(target, run, run_document, scope, replaces=replaces, kept=kept)
         or not run.complete
     ):
         return
@@ -149,7 +150,7 @@ async def _has_foreign_documents(target: Collection, task: str) -> bool:
 
 async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
     """Return the steps that give each record the user's fields of the document that it replaces, or else warn."""
-    others = await UpsertTarget(target, run.task, plugin).find_other_fields(match_site(plugin.site))
+    others = await UpsertTarget(target, run.task, plugin).find_other_fields(match_scope(plugin.scope))
     if not others:
         return []
     written = await target.database[FIELDS].distinct("_id.field", {"_id.collection": target.name})  # by any task
@@ -160,7 +161,7 @@ async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginC
     indexes = (await target.index_information()).values()
     unique = [index["key"][0][0] for index in indexes if index.get("unique") and len(index["key"]) == 1]
     key = next((name for name in (*unique, "_id") if name in sample["record"]), None)
-    if key is None or plugin.site:
+    if key is None or plugin.scope:
         plugin.warn(explain_lost_values(f"the collection {target.name!r}", others))
         return []
     old_values = {"$ifNull": [select_fields(others, {"$arrayElemAt": ["$old", 0]}), {}]}
@@ -174,7 +175,7 @@ async def _move_staged_records(
     target: Collection,
     run: RunSummary,
     run_document: dict[str, Any],
-    site: str,
+    scope: Scope,
     *,
     replaces: bool,
     kept: Sequence[dict[str, Any]],
@@ -197,7 +198,7 @@ async def _move_staged_records(
         *kept,
         {"$replaceWith": {"$mergeObjects": [{"_id": "$_id"}, "$record"]}},
         {"$unionWith": {"coll": RUNS, "pipeline": [{"$match": late}, fails]}},
-        {"$out": target.name} if replaces and not site else merge,
+        {"$out": target.name} if replaces and not scope else merge,
     ]
     try:
         await staged.aggregate(steps)
@@ -205,9 +206,9 @@ async def _move_staged_records(
         if error.code == CONVERSION_FAILURE:
             return False
         raise
-    if site and replaces:
+    if scope and replaces:
         await staged.create_index("record._id")
-        async for query in find_replaced(target, site, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
+        async for query in find_replaced(target, scope, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
             if not await _delete_unless_late(target, query, run_document["_id"], late):
                 return False
     return True

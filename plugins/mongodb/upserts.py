@@ -19,7 +19,7 @@ from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, check_added_values
 from plugins.mongodb.connection import Collection
-from plugins.mongodb.sites import SOURCE_ID, TASKS, match_site
+from plugins.mongodb.scopes import SOURCE_ID, TASKS, match_scope
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
 from plugins.tables.names import INTERNAL_PREFIX
 
@@ -110,7 +110,7 @@ class UpsertTarget:
 
     async def _protect_added_values(self, names: Names[str]) -> None:
         """Apply `check_added_values`. It reads the collection once for each batch that has a new field."""
-        is_own = bool(self.context.site)
+        is_own = bool(self.context.scope)
         if not is_own:
             states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
             own = next((state for state in states if state["task"] == self.task), {})
@@ -118,12 +118,12 @@ class UpsertTarget:
                 return
             is_own = len(states) == 1 and not (own.get("joined") or own.get("shared"))
         written = await self.read_written_fields()
-        if written is None and (self.context.site or not is_own):
+        if written is None and (self.context.scope or not is_own):
             return
         new = {*names} - (written or set())
         documents = self.collection.with_options(codec_options=RAW_OPTIONS)
-        site = match_site(self.context.site)
-        while new and (document := await documents.find_one({**site, "$or": [*map(_match_filled, new)]})) is not None:
+        scope = match_scope(self.context.scope)
+        while new and (document := await documents.find_one({**scope, "$or": [*map(_match_filled, new)]})) is not None:
             written = await self.read_written_fields() or set()  # another shard may have begun to write them
             filled = {name for name in new - written if name in document and document[name] is not None}
             check_added_values(f"the collection {self.collection.name!r}", filled, self.context.warn, is_own=is_own)
@@ -142,7 +142,7 @@ class UpsertTarget:
         if self._is_collated is None:
             self._is_collated = "collation" in await self.collection.options()
         if names := set[str]().union(*records) - self._written:
-            if not (replaces or self.context.site):  # the fields of one site must not stop the others
+            if not (replaces or self.context.scope):  # the fields of one scope must not stop the others
                 await self.refuse_twin_fields(names)
             if not appends:
                 await self._protect_added_values(names)

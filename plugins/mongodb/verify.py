@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Permanent, Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection
-from plugins.mongodb.sites import TASKS, match_site
+from plugins.mongodb.scopes import TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection, match_run
 
 
@@ -86,17 +87,17 @@ async def write_identity(target: Collection, task: str, identity: str) -> None:
     await _update_state(target, task, {"$set": {"identity": identity}})
 
 
-async def record_published_count(target: Collection, run: RunSummary, site: str) -> None:
+async def record_published_count(target: Collection, run: RunSummary, scope: Scope) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
-    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target, site)}}
+    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target, scope)}}
     if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
     await _update_state(target, run.task, change)
 
 
-async def record_erasure(target: Collection, task: str, site: str, deleted: int) -> None:
+async def record_erasure(target: Collection, task: str, scope: Scope, deleted: int) -> None:
     """Record whether an erasure has deleted most documents; see `Comparable.was_erased`."""
-    if deleted and await _count_documents(target, site) <= deleted:
+    if deleted and await _count_documents(target, scope) <= deleted:
         await _update_state(target, task, {"$set": {"erased": True}})
 
 
@@ -109,19 +110,19 @@ async def record_deletions(target: Collection, documents: int) -> None:
     await target.database[TASKS].update_many({"collection": target.name}, {"$inc": {"min_documents": -documents}})
 
 
-async def verify_published(target: Collection, task: str, site: str, *, accept: bool) -> str:
-    documents = await _count_documents(target, site)
+async def verify_published(target: Collection, task: str, scope: Scope, *, accept: bool) -> str:
+    documents = await _count_documents(target, scope)
     if accept:
         await _update_state(target, task, {"$set": {"min_documents": documents}})
         return ""
     expected = (await _read_state(target, task)).get("min_documents", 0)
     if documents < expected:
-        count = format_count(documents, "document") + " of this site" * bool(site)
+        count = format_count(documents, "document") + f" of this {scope.noun}" * bool(scope)
         return f"the collection {target.name!r} has {count}, but had at least {expected:,}"
     return ""
 
 
-async def restart_emptied_upsert(target: Collection, context: SinkContext, site: str) -> None:
+async def restart_emptied_upsert(target: Collection, context: SinkContext, scope: Scope) -> None:
     """Forget the positions of an upsert whose collection was dropped or emptied since it committed records.
 
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
@@ -130,7 +131,7 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext, site:
     if (
         context.mode == "upsert"
         and not (context.consumed or context.changes)
-        and not await target.find_one(match_site(site), {"_id": 1})
+        and not await target.find_one(match_scope(scope), {"_id": 1})
     ):
         committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
         await target.database[POSITIONS].delete_many(committed)
@@ -158,8 +159,8 @@ async def verify_shards(
     return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] not in damaged}
 
 
-async def _count_documents(target: Collection, site: str = "") -> int:
-    return await target.count_documents(match_site(site), limit=MAX_VERIFIED_ROWS)
+async def _count_documents(target: Collection, scope: Scope = NO_SCOPE) -> int:
+    return await target.count_documents(match_scope(scope), limit=MAX_VERIFIED_ROWS)
 
 
 async def _read_state(target: Collection, task: str) -> dict[str, Any]:

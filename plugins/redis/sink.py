@@ -34,7 +34,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from collect_node.plugin.context import SITE
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
@@ -52,8 +51,6 @@ MAX_MERGED_RECORDS = 2000
 """Records of small batches that share a transaction, which takes three round trips."""
 CHECKPOINT_TTL = 30 * 86_400
 """Seconds after which an unused position expires."""
-_BEGINS_WITH_SITE = re.compile(rf"([^{{]*:)?\{{{SITE}\}}(:|$)")
-"""Matches a template in which no value of a record comes before the site, so that the keys of two sites differ."""
 
 
 class RedisSinkOptions(RedisOptions, kw_only=True):
@@ -93,8 +90,9 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         self._connection = RedisConnection(context)
         self._buffer = WriteBuffer(MAX_MERGED_RECORDS)
         self._template = self.options.hash or ""
-        if context.site and not _BEGINS_WITH_SITE.match(self._template):
-            self._template = f"{{{SITE}}}:{self._template}"
+        # No value of a record may come before the scope, or two scopes could have the same key.
+        if context.scope and not re.match(rf"([^{{]*:)?\{{{context.scope.column}\}}(:|$)", self._template):
+            self._template = f"{{{context.scope.column}}}:{self._template}"
 
     @property
     def needs_commit(self) -> bool:
@@ -108,7 +106,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         async with self._connection as redis:
             checkpoint: Any = await redis.hgetall(self._checkpoint_key)
             self._head_key = self._build_state_key(context.task, "head")
-            self._previous_key: Any = await redis.get(self._head_key) if self.context.site else None
+            self._previous_key: Any = await redis.get(self._head_key) if self.context.scope else None
         self._records = int(checkpoint.get(b"records", 0))
         position, max_cursor = (msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high"))
         return Checkpoint(position, self._records, max_cursor)
@@ -119,7 +117,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         if (key := options.stream if options.list is None else options.list) is not None:
             key = key.replace(STREAM_PLACEHOLDER, batch.stream)
             writes = [(key, write[1] if options.list is None else write) for write in writes]
-        if self.context.site and any(str(write[0]).startswith("_collect:") for write in writes):
+        if self.context.scope and any(str(write[0]).startswith("_collect:") for write in writes):
             raise Permanent("keys that begin with _collect: are reserved; rename the stream", code="options")
         self._buffer.add(batch.end, writes, batch.bytes)
 
@@ -256,8 +254,8 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         self._records = total
 
     def _queue_expiry(self, pipeline: "Pipeline") -> None:
-        """The newest position of a site never expires: its next delivery continues from it, however late that is."""
-        if not self.context.site:
+        """The newest position of a scope never expires: its next delivery continues from it, however late that is."""
+        if not self.context.scope:
             pipeline.expire(self._checkpoint_key, CHECKPOINT_TTL)
         elif self._previous_key != self._checkpoint_key.encode():
             pipeline.set(self._head_key, self._checkpoint_key)

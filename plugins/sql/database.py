@@ -403,7 +403,7 @@ class Database(abc.ABC):
     label: str
     """The server and database, for error messages; without credentials."""
     hides_details = False
-    """Whether errors leave out the details that may quote stored rows, because a site will read them."""
+    """Whether errors leave out the details that may quote stored rows, because a scope will read them."""
     _in_block = False
     """Whether a block of `transaction` is running."""
 
@@ -784,7 +784,7 @@ class DatabaseEditor(DatabaseRole[D_co]):
         return declaration
 
     def restrict_declaration(self, declaration: str) -> str | None:
-        """Return the part of a site's declaration that may be used for a column of all sites. None: no part."""
+        """Return the part of a scope's declaration that may be used for a column of all scopes. None: no part."""
         return declaration
 
     def is_declared_as(self, column: Column, field: Field) -> bool:

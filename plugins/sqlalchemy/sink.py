@@ -154,7 +154,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
             stored,
             schema=table.schema,
             has_columns=bool(table.schema.fields),
-            is_shared=table.table is not None and table.own.owner != copy.task and not self.context.site,
+            is_shared=table.table is not None and table.own.owner != copy.task and not self.context.scope,
             repair_obstacle=stored.repair_obstacle if table.schema.fields else obstacle,
             ignores_case=True,
             keeps_old_rows=stored.keeps_old_rows and self.options.on_delete != "delete",

@@ -2,8 +2,8 @@
 
 `_collect_writers` has one row for each value of the option `table`. Each transaction of the sink first updates this
 row, which locks it, and then reads the state in it. So positions and records are committed together, and a writer
-that wakes up late sees that its position has moved. A site keeps its own task in a second row, so that the cost of a
-commit does not grow with the number of sites.
+that wakes up late sees that its position has moved. A scope keeps its own task in a second row, so that the cost of a
+commit does not grow with the number of scopes.
 
 Rows that must stay hidden wait in `_collect_chunks`, as compressed chunks of text. They need no table of their own, so
 staging takes no DDL, which some databases commit at once and others cannot use before it is committed.
@@ -105,14 +105,14 @@ def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
 class TargetStore:
     """The state and the chunks for one value of the option `table`."""
 
-    def __init__(self, db: sa.Connection, schema: str | None, table: str, site: str = "") -> None:
+    def __init__(self, db: sa.Connection, schema: str | None, table: str, scope: str = "") -> None:
         self.db = db
         self.schema = schema
         self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
         self._positions, self._chunks = define_tables(schema)
         self._is_own = self._positions.c.target == self.target
-        self._site_target = site and hashlib.blake2b(f"{self.target} {site}".encode(), digest_size=16).hexdigest()
-        self._is_site = self._positions.c.target == self._site_target
+        self._scope_target = scope and hashlib.blake2b(f"{self.target} {scope}".encode(), digest_size=16).hexdigest()
+        self._is_scope = self._positions.c.target == self._scope_target
         self._is_ready = False
         self._table = table
 
@@ -127,14 +127,14 @@ class TargetStore:
             own_rows = f"the rows of {self._positions.name} and {self._chunks.name} whose target is '{self.target}'"
             require_state_format(stored_format, place=f"table {self._table!r}", state=f"that table and {own_rows},")
             state = msgspec.json.decode(content, type=TargetState)
-        if self._site_target:
-            content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_site))
+        if self._scope_target:
+            content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_scope))
             self._other_tasks = state.tasks
             state.tasks = msgspec.json.decode(content or "{}", type=dict[str, Task])
         return state
 
     def read_all_states(self) -> list[TargetState]:
-        """Read the states for all values of the option `table`, except those of sites and of other versions."""
+        """Read the states for all values of the option `table`, except those of scopes and of other versions."""
         if not sa.inspect(self.db).has_table(self._positions.name, self.schema):
             return []
         contents = self.db.scalars(sa.select(self._positions.c.content)).all()
@@ -145,11 +145,11 @@ class TargetStore:
         ]
 
     def _write_state(self, state: TargetState) -> None:
-        if self._site_target:
+        if self._scope_target:
             content = msgspec.json.encode(state.tasks)
             state.tasks = self._other_tasks
-            if not self.db.execute(self._positions.update().where(self._is_site).values(content=content)).rowcount:
-                self.db.execute(self._positions.insert().values(target=self._site_target, commits=0, content=content))
+            if not self.db.execute(self._positions.update().where(self._is_scope).values(content=content)).rowcount:
+                self.db.execute(self._positions.insert().values(target=self._scope_target, commits=0, content=content))
         self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
 
     def change_state(self, change: Callable[[TargetState], T]) -> T:

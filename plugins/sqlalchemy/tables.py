@@ -19,7 +19,6 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Record, Schema
-from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import BATCH_BYTES
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import (
@@ -31,7 +30,7 @@ from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.sites import build_collation_error, build_missing_column_error, name_main_task, name_sites_owner
+from plugins.tables.scopes import build_collation_error, build_missing_column_error, name_main_task, name_shared_owner
 
 _MAX_PARAMETERS = 200
 """Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""
@@ -85,10 +84,12 @@ class DestinationTable:
         self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
         self.own_rows: list[sa.ColumnElement[bool]] = []
         """The conditions for the rows that the sink may count and delete."""
-        if context.site and self.table is not None:
-            if SITE not in self._columns or not is_text_column(self._columns[SITE]):
-                raise build_missing_column_error(name)
-            self.own_rows = [self._columns[SITE] == context.site]
+        if context.scope and self.table is not None:
+            if self._context.scope.column not in self._columns or not is_text_column(
+                self._columns[self._context.scope.column]
+            ):
+                raise build_missing_column_error(name, context.scope)
+            self.own_rows = [self._columns[self._context.scope.column] == context.scope.value]
 
     def count_rows(self, limit: int | None) -> int:
         if self.table is None:
@@ -104,11 +105,11 @@ class DestinationTable:
         return self._db.scalar(sa.select(sa.func.count()).select_from(rows)) or 0
 
     def is_foreign(self, task: str) -> bool:
-        return not self._context.site and self.own.owner != task and self.count_rows(1) > 0
+        return not self._context.scope and self.own.owner != task and self.count_rows(1) > 0
 
-    def admit_site(self, task: str) -> None:
-        """Raise CommitFirst until the sites of a task own the table, or Permanent if they must not write there."""
-        if self.own.owner == (owner := name_sites_owner(task)):
+    def admit_scope(self, task: str) -> None:
+        """Raise CommitFirst until the scopes of a task own the table, or Permanent if they must not write there."""
+        if self.own.owner == (owner := name_shared_owner(task)):
             return
         has_rows = self.table is not None and self._db.scalar(sa.select(sa.func.count()).select_from(self.table))
         if (
@@ -117,22 +118,27 @@ class DestinationTable:
             or self.name.lower().startswith(INTERNAL_PREFIX)
         ):
             problem = f"table {self.name!r} belongs to another task or has rows from elsewhere"
-            raise Permanent(f"{problem}, so sites cannot write there; choose another table", code="table-taken")
+            raise Permanent(
+                f"{problem}, so {self._context.scope.noun}s cannot write there; choose another table",
+                code="table-taken",
+            )
         self.own.owner = owner
         raise CommitFirst  # this transaction has read the table, so DDL on the second connection would wait for it
 
-    def require_exact_site(self) -> None:
+    def require_exact_scope(self) -> None:
         if self.own_rows:
-            stored = self._db.scalar(sa.select(self._columns[SITE]).where(*self.own_rows).limit(1))
-            if stored not in (None, self._context.site):
-                raise build_collation_error(self.name)
+            stored = self._db.scalar(
+                sa.select(self._columns[self._context.scope.column]).where(*self.own_rows).limit(1)
+            )
+            if stored not in (None, self._context.scope.value):
+                raise build_collation_error(self.name, self._context.scope)
 
     @property
     def has_foreign_rules(self) -> bool:
         """Whether it has columns, indexes or constraints that the sink has not made."""
         if (table := self.table) is None:
             return False
-        indexes = [index for index in table.indexes if str(index.name).lower() != _name_site_index(self.name)]
+        indexes = [index for index in table.indexes if str(index.name).lower() != _name_scope_index(self.name)]
         has_index = any(not index.unique or [*index.columns] != [*table.primary_key] for index in indexes)
         return bool(self.foreign or has_index or len(table.constraints) > 1 or not self.own.is_made)
 
@@ -148,11 +154,11 @@ class DestinationTable:
             self._continue_creation(columns, key)
         elif self.table is None:
             self._refuse_twin()
-            own.owner = own.owner if self._context.site else ""
+            own.owner = own.owner if self._context.scope else ""
             own.step = "create"
             own.is_made = True
         else:
-            starts_over = starts_over and own.is_made and bool(fields) and not self._context.site
+            starts_over = starts_over and own.is_made and bool(fields) and not self._context.scope
             foreign = {name.lower() for name in self.foreign if not starts_over}
             added = [field for field in fields if field.name.lower() not in foreign]
             wanted = replace(own, columns=merge_columns(() if starts_over else own.columns, added))
@@ -235,8 +241,8 @@ class DestinationTable:
 
     def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
         table = define_table(self._db.dialect, self._store.schema, name, own)
-        if self._context.site and not own.key:
-            sa.Index(_name_site_index(name), table.c[SITE])
+        if self._context.scope and not own.key:
+            sa.Index(_name_scope_index(name), table.c[self._context.scope.column])
         for step in (table.drop, table.create, *[table.drop] * is_trial):
             with self._begin_ddl() as other:
                 step(other, checkfirst=True)
@@ -333,7 +339,7 @@ class DestinationTable:
 
     def is_owned_by(self, task: str) -> bool:
         """Tell whether the task has written all rows that it sees."""
-        return self.own.owner == (name_sites_owner(task) if self._context.site else task)
+        return self.own.owner == (name_shared_owner(task) if self._context.scope else task)
 
     def list_endangered_columns(self, task: str, fields: Collection[str], *, upserts: bool) -> list[str]:
         """Return the columns for `check_added_values`. `fields`: the names to be written, in lower case."""
@@ -423,7 +429,7 @@ class DestinationTable:
                     value if value is None or convert is None else convert(value) for value in values
                 ]
             except ValueError as error:
-                cause = "" if self._context.site else f" ({error})"  # it may quote a value of another site
+                cause = "" if self._context.scope else f" ({error})"  # it may quote a value of another scope
                 problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own}{cause}"
                 remedy = ("name its type in the sink's `types`, and ", self._context.refresh)
                 raise Permanent(problem, code="schema-changed", remedy=remedy) from None
@@ -490,7 +496,7 @@ def _is_same_value(new: Any, stored: Any) -> bool:
     return bool(new == stored) if isinstance(stored, dt.datetime | Decimal) else repr(new) == repr(stored)
 
 
-def _name_site_index(table: str) -> str:
+def _name_scope_index(table: str) -> str:
     return f"collect_{hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()}"
 
 

@@ -49,7 +49,7 @@ from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TargetState, TargetStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
-from plugins.tables.sites import SITE_TYPES, build_lost_rows_error
+from plugins.tables.scopes import SCOPE_TYPE, build_lost_rows_error
 
 
 class _Write(NamedTuple):
@@ -78,7 +78,7 @@ class Writer:
         self._context = context
         self._options = context.options
         self._system = columns.get_system(db.dialect)
-        self._store = TargetStore(db, self._options.schema, self._options.table, context.site)
+        self._store = TargetStore(db, self._options.schema, self._options.table, context.scope.value)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
         self._names = DestinationNames()
@@ -126,7 +126,7 @@ class Writer:
             self._writes.append(self.convert_batch(batch))
 
     def _is_shared(self, name: str) -> bool:
-        return not (self._context.site or self._run.is_staged) and self.open_table(name=name).is_foreign(
+        return not (self._context.scope or self._run.is_staged) and self.open_table(name=name).is_foreign(
             self._shard.task
         )
 
@@ -140,7 +140,7 @@ class Writer:
         evolution, foreign = self._get_evolution(name, step.load, key)
         own = _strip_change_fields(batch) if self._is_mirror else batch
         self._protect_added_values(name, own, upserts=bool(key))
-        if self._context.site:  # the declarations of one site must not bind the others
+        if self._context.scope:  # the declarations of one scope must not bind the others
             fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
             own = replace(own, schema=replace(own.schema, fields=fields))
         try:
@@ -195,7 +195,7 @@ class Writer:
             run = task.runs.get(self._shard.run, self._run)
             if load or (run.is_staged and self._shard.replaces):
                 self._require_ownership(table, self._shard.task)
-            keeps_types = self._context.site or table.is_foreign(self._shard.task)
+            keeps_types = self._context.scope or table.is_foreign(self._shard.task)
             starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
             load_id, loaded = task.loads.get(name, ("", TableChange[int](table=name)))
             staged = loaded.columns if load and load_id == load else run.columns.get(name, [])
@@ -206,7 +206,7 @@ class Writer:
                 Schema(tuple(merge_columns(() if starts_over else table.schema.fields, staged))),
                 choose_field=functools.partial(columns.choose_field, system=self._system),
                 on_special=self._keep_special_value,
-                overrides=overrides | (SITE_TYPES if self._context.site else {}),
+                overrides=overrides | ({self._context.scope.column: SCOPE_TYPE} if self._context.scope else {}),
                 fixed=foreign,
                 key=key,
                 fold_case=str.lower,
@@ -291,9 +291,9 @@ class Writer:
         """
         tables = {name: self.open_table(state, name) for name in {write.table for write in writes}}
         hidden = {write.table for write in writes if run.is_staged or write.step.load}
-        site = self._context.site
+        scope = self._context.scope
         unchecked = {name for name in hidden if not tables[name].has_foreign_rules or tables[name].own.step}
-        unchecked |= {name for name in hidden if self._run.starts_over and tables[name].own.is_made and not site}
+        unchecked |= {name for name in hidden if self._run.starts_over and tables[name].own.is_made and not scope}
         if unchecked == tables.keys():
             return
         kept = list[_Write]()
@@ -325,7 +325,7 @@ class Writer:
         task = state.get_task(shard.task)
         trial = deepcopy(task)  # CommitFirst stores the state, which must not have moved by then
         run = trial.commit_shard(shard, self._options.on_delete, expected, to)
-        tables = {} if run.is_staged and not self._context.site else self._prepare_tables(state, writes)
+        tables = {} if run.is_staged and not self._context.scope else self._prepare_tables(state, writes)
         if searches or run.is_staged or any(write.step.load for write in writes):
             self._refuse_records(state, writes, run)
         records = task.get_checkpoint(shard.run, shard.shard).committed_records or 0
@@ -376,16 +376,16 @@ class Writer:
     def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
         """Do all DDL before any row is written, because each change ends the transaction.
 
-        A site also prepares the table for its hidden rows, so that all sites agree on the types.
+        A scope also prepares the table for its hidden rows, so that all scopes agree on the types.
         """
         visible = [
-            write for write in writes if write.step.action == "swap" or not write.step.load or self._context.site
+            write for write in writes if write.step.action == "swap" or not write.step.load or self._context.scope
         ]
         tables = {name: self.open_table(state, name) for name in {write.table for write in visible}}
         for name, table in tables.items():
             own = [write for write in visible if write.table == name]
-            if self._context.site:
-                table.admit_site(self._shard.task)
+            if self._context.scope:
+                table.admit_scope(self._shard.task)
             fields = list[Field]()
             check: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
             key = next((write.key for write in own if write.key), ())
@@ -399,10 +399,10 @@ class Writer:
                 fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
                 table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
-            had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
+            had_rows = self._context.scope and state.get_task(self._shard.task).min_rows.get(name)
             if is_change and had_rows and not table.count_rows(1):
                 with self._names.blame(name):
-                    raise build_lost_rows_error(name, self._context.refresh)
+                    raise build_lost_rows_error(name, self._context.scope.noun, self._context.refresh)
         return tables
 
     def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:
@@ -466,7 +466,7 @@ class Writer:
         self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
     ) -> None:
         """A table that the sink has made loses the user's columns when it starts over."""
-        is_remade = starts_over and table.own.is_made and not self._context.site
+        is_remade = starts_over and table.own.is_made and not self._context.scope
         if not (change.rows and table.foreign) or (not is_remade and self._choose_merge_key(table, task, change)):
             return
         if filled := table.list_user_values(task, self._store.read_chunks(change.rows)):
@@ -479,7 +479,7 @@ class Writer:
         if not (change.key and change.rows and table.foreign):
             self._write_rows(state, task, table, None, ())
             return
-        table.require_exact_site()
+        table.require_exact_scope()
         self._require_ownership(table, task)
         chunks = self._store.read_chunks(change.rows)
         state.get_task(task).min_rows[table.name] = table.delete_absent_rows(chunks, change.key)
@@ -495,13 +495,13 @@ class Writer:
         in_order: bool = False,
     ) -> None:
         """Write chunks, and record whose rows the table has. None: delete all rows. See also `write_in_order`."""
-        table.require_exact_site()
+        table.require_exact_scope()
         min_rows = state.get_task(task).min_rows
         if chunks is None:
             self._require_ownership(table, task)
             table.delete_all()
             min_rows.pop(table.name, None)
-        if not self._context.site:
+        if not self._context.scope:
             table.own.owner = "" if table.is_foreign(task) else task
         if table.table is not None:
             if in_order:
@@ -526,8 +526,8 @@ class Writer:
             return
         tables = [(self.open_table(state, change.table), change) for change in changes]
         for table, change in tables:
-            if self._context.site:
-                table.admit_site(run.task)
+            if self._context.scope:
+                table.admit_scope(run.task)
             if change.may_merge and table.is_foreign(run.task):
                 change.replaces = False
             if change.replaces:
@@ -622,8 +622,8 @@ class Writer:
         def repair_rows(state: TargetState) -> bool:
             table = self.open_table(state, name)
             task = state.get_task(copy.task)
-            if self._context.site:
-                table.admit_site(copy.task)
+            if self._context.scope:
+                table.admit_scope(copy.task)
             table.prepare_columns(write.fields, copy.key)
             if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
                 return False

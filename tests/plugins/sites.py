@@ -28,6 +28,7 @@ from collect_node.plugin import (
     build_schema,
 )
 from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.context import Scope
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.sites.jobs.rules import select_site_rows
@@ -56,11 +57,13 @@ class Destination:
 class Site:
     """One site of a task. `rows`: what the destination must have of it."""
 
+    column = "_site"
+
     def __init__(self, destination: Destination, name: str, mode: str, task: str = "sales") -> None:
         self.destination, self.name, self.mode = destination, name, mode
         self.task = f"{task}-{hashlib.blake2b(name.encode(), digest_size=6).hexdigest()}"
         self.columns, self.stream = {destination.id_field: "int64", "value": "int64", **SITES.get(name, {})}, "t"
-        self.key = ("_site", destination.id_field) if mode in ("upsert", "sweep", "mirror", "marks") else ()
+        self.key = (self.column, destination.id_field) if mode in ("upsert", "sweep", "mirror", "marks") else ()
         self.rows: list[Record] = []
         self.generation, self._runs = 0, 0
         self._position: Any = None
@@ -75,7 +78,7 @@ class Site:
         async def create_sink(stream: str | None) -> Sink[Any]:
             options = msgspec.convert(table if stream is None else fill_stream_name(table, stream), plugin.Options)
             context = make_context(options, roots=FolderRoots(self.destination.root))
-            await (sink := plugin()).initialize(replace(context, site=self.name))
+            await (sink := plugin()).initialize(replace(context, scope=Scope(self.column, self.name)))
             return sink
 
         sink = None
@@ -120,11 +123,11 @@ class Site:
         for number in self._random.sample(range(12), count):
             value = self._random.randrange(1 << 30)
             row = {self.destination.id_field: number, "value": value, "note": f"é'{value}", "tip": value}
-            rows.append({name: row[name] for name in self.columns} | {"_site": self.name})
+            rows.append({name: row[name] for name in self.columns} | {self.column: self.name})
         return rows
 
     def build_batch(self, rows: Sequence[Record], change: str = "", load: str = "") -> Batch:
-        columns = self.columns | ({"_change": "text"} if change else {}) | {"_site": "text(63)"}
+        columns = self.columns | ({"_change": "text"} if change else {}) | {self.column: "text(63)"}
         schema = Schema(build_schema(**columns).fields, self.key)
         records = [{**row, "_change": change} for row in rows] if change else [*map(dict, rows)]
         step = ChangeStep(load=load) if change else None
@@ -167,7 +170,7 @@ class Site:
         field = self.destination.id_field
         changes = self.mode in _CHANGES
         mode = "replace" if self.mode == "replace" else "upsert"
-        context = CopyContext(task=self.task, stream=self.stream, key=("_site", field), mode=mode, changes=changes)
+        context = CopyContext(task=self.task, stream=self.stream, key=(self.column, field), mode=mode, changes=changes)
         await self.run()
         rows = [self.rows[0] | {"value": -1}, self.rows[1] | {field: 99}, *self.rows[2:]]
 
@@ -202,7 +205,7 @@ async def check_sites(destination: Destination, mode: str) -> list[Site]:
         steps += [functools.partial(Site.change, truncates=truncates) for truncates in (False, True)]
     elif mode != "upsert":
         steps.append(functools.partial(Site.run, starts_over=True))
-    fields = ("_site", destination.id_field, "value", "note", "tip")
+    fields = (Site.column, destination.id_field, "value", "note", "tip")
     for turn in range(len(steps) + 1):
         work = (steps[turn and (turn + index) % len(steps)](site) for index, site in enumerate(sites))
         for result in await asyncio.gather(*work, return_exceptions=True):

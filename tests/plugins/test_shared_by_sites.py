@@ -1,6 +1,7 @@
 """Sinks other than SQL databases, when the sites of a task share their destination."""
 
 import contextlib
+import sqlite3
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,8 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
+from plugins.sql.writing.sink import SqlSink
+from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.plugins.buckets import open_place
 from tests.plugins.lakes.formats import FORMATS, Lake
 from tests.plugins.sites import MODES, Destination, Site, check_sites, crash
@@ -216,3 +219,29 @@ async def test_the_hashes_of_sites_do_not_collide(template: str, key: str, redis
 
         sites = await check_sites(Destination(RedisSink, {"url": redis, "hash": template}, read_hashes), "upsert")
         assert client.hget(key.format(**sites[1].rows[0]), "_site") == "7"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["replace", "mirror"])
+@pytest.mark.parametrize("sink", ["sql", "sqlalchemy", "delta", "mongodb"])
+async def test_a_scope_may_have_another_column(
+    sink: str, mode: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_table() -> list[Record]:
+        with contextlib.closing(sqlite3.connect(tmp_path / "t.db")) as connection:
+            connection.row_factory = sqlite3.Row
+            return [*map(dict, connection.execute("SELECT * FROM t"))]
+
+    monkeypatch.setattr(Site, "column", "_target")
+    monkeypatch.setattr("node.sites.jobs.rules.SITE", "_target")
+    if sink == "sql":
+        destination = Destination(SqlSink, {"path": "t.db", "table": "{stream}"}, read_table, tmp_path)
+    elif sink == "sqlalchemy":
+        options = {"url": f"sqlite+pysqlite:///{tmp_path}/t.db", "table": "{stream}"}
+        destination = Destination(SqlAlchemySink, options, read_table, tmp_path)
+    elif sink == "mongodb":
+        destination = open_collection(request.getfixturevalue("url"), request.getfixturevalue("database"))
+    else:
+        destination = open_lake(sink, tmp_path)
+    await check_sites(destination, mode)
+    assert "_site" not in repr([*destination.read()])

@@ -27,7 +27,7 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import ChangeContext, TableState
-from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget
+from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, SITE, Budget, Scope
 from collect_node.plugin.data import SinkContent
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
@@ -436,6 +436,7 @@ class JobPlugins:
             programs=host.programs,
             functions=host.functions,
             shared=host.shared,
+            scope=Scope(SITE, self.facts.job.site) if self.facts.job.site else NO_SCOPE,
             site=self.facts.job.site,
             count_changed_values=self.notices.count_changed_values,
             report_schema_change=self.notices.report_schema_change,

@@ -10,7 +10,7 @@ from collect_node.plugin.changes import TableState
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.mirror_counts import MirrorCounts
 from node.sites.protocol.deliveries import Head
-from plugins.tables.sites import build_lost_rows_error
+from plugins.tables.scopes import build_lost_rows_error
 
 CHECK_SECONDS = 10.0
 CHECK_SECONDS_PER_TABLE = 0.1
@@ -42,11 +42,11 @@ class SiteMirrors:
         for name in await self.counts.find_emptied_copies(head.mirrors, followed):
             if self.counts.deletes_rows:
                 with blame_table(name):
-                    raise build_lost_rows_error(name, self._plugins.facts.suggest_rerun())
+                    raise build_lost_rows_error(name, "site", self._plugins.facts.suggest_rerun())
             head.mirrors[name].min_rows = 0
             stream = name if self._plugins.binder.has_several_streams else ""
             refresh = self._plugins.facts.suggest_rerun().narrow(stream, at_site=True)
-            self._plugins.notices.warn(str(build_lost_rows_error(name, refresh)))
+            self._plugins.notices.warn(str(build_lost_rows_error(name, "site", refresh)))
 
     async def record_batch(self, head: Head, batch: Batch) -> None:
         """Note a batch before it is written, and warn if it deletes rows that somebody else has added."""

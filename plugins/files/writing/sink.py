@@ -16,8 +16,8 @@ log. That version is the publication. See `publishing` and `folder`.
 One file. If the path names a file, such as `out/sales.csv`, the folder is a hidden one next to it, `out/.sales.csv`.
 Each publish joins the parts into the file.
 
-Sites. Each has its own folder, `<folder>/<site>`, or its own file, `out/<site>/sales.csv`. The name is not
-`_site=<site>`, because pyarrow skips such folders.
+Scopes. Each has its own folder, `<folder>/<value>`, or its own file, `out/<value>/sales.csv`. The name is not
+`<column>=<value>`, because pyarrow skips such folders.
 """
 
 import asyncio
@@ -95,7 +95,7 @@ from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.sites import name_sites_owner
+from plugins.tables.scopes import name_shared_owner
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -216,13 +216,13 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if not self._single_file and self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
             remedy = f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
             context.warn(f"{self._path} is a folder, not a compressed file; {remedy}")
-        self._sites_store = None
-        if context.site and self._single_file:
-            self._path = f"{self._path.removesuffix(self._single_file)}{context.site}/{self._single_file}"
+        self._scopes_store = None
+        if context.scope and self._single_file:
+            self._path = f"{self._path.removesuffix(self._single_file)}{context.scope.value}/{self._single_file}"
             folder = split_sink_path(self._path, self.format)[0]
-        elif context.site:
-            self._sites_store = await open_store(context, folder)
-            self._path = folder = f"{folder.rstrip('/')}/{context.site}"
+        elif context.scope:
+            self._scopes_store = await open_store(context, folder)
+            self._path = folder = f"{folder.rstrip('/')}/{context.scope.value}"
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._partitions = Partitioner(self.options.partition) if self.options.partition else None
@@ -469,8 +469,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
     def _claim_folder(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
-        if self._sites_store is not None:
-            self._claim_for_sites(self._sites_store, name_sites_owner(task))
+        if self._scopes_store is not None:
+            self._claim_for_scopes(self._scopes_store, name_shared_owner(task))
         self._store.make_folder("")
         if self._store.read_file(OWNER_FILE) is None:
             self._refuse_lake_table(self._store)
@@ -490,8 +490,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
 
-    def _claim_for_sites(self, store: FileStore, owner: str) -> None:
-        """Claim the folder that has the folders of all sites."""
+    def _claim_for_scopes(self, store: FileStore, owner: str) -> None:
+        """Claim the folder that has the folders of all scopes."""
         if self._read_owner(store).task != owner:
             store.make_folder("")
             self._refuse_lake_table(store)
@@ -564,8 +564,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             self._discard_parts()
             self._store.close()
             self._parent_store.close()
-            if self._sites_store is not None:
-                self._sites_store.close()
+            if self._scopes_store is not None:
+                self._scopes_store.close()
 
     def _drain_buffers(self) -> None:
         """Move all written records into their parts."""

@@ -9,7 +9,7 @@ is stored exactly once.
     schema_manager  describes, creates and changes tables
     ownership       records which tables and columns belong to a task
     constraints     respects the constraints of the user's tables
-    sites           decides what a site may write into a table that many sites share
+    scopes          decides what a scope may write into a table that many scopes share
     state           the tables that hold the positions of the shards
     publish         publishes the rows of a finished run
     transfer, swap  move staged rows into the user's table, or exchange the two tables

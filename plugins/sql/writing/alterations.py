@@ -33,7 +33,7 @@ class TableEditor(SinkPart):
         self.schemas.check_column_names(name, [field.name for field in alteration.schema.fields])
         if not await self.ownership.is_own_table(name):
             reason = "the task has not created its copy"
-        elif self.schemas.site or await self.ownership.is_table_shared(name):
+        elif self.schemas.scope or await self.ownership.is_table_shared(name):
             reason = "its copy also has rows from elsewhere"
         elif keeps_deleted and (alteration.dropped or alteration.renamed or alteration.filled):
             reason = "its copy keeps deleted rows"

@@ -28,7 +28,6 @@ from collect_node.plugin import (
     parse_type,
     types,
 )
-from collect_node.plugin.context import SITE
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
@@ -39,7 +38,7 @@ from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.sites import SITE_TYPES
+from plugins.tables.scopes import SCOPE_TYPE
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -48,10 +47,11 @@ _Checks = dict[str, tuple[str, ValueCheck]]
 """The declaration and the check of each column that needs one, by its folded name."""
 
 
-def build_site_key_error(table: str, key: Sequence[str]) -> Permanent:
+def build_scope_key_error(table: str, key: Sequence[str], noun: str) -> Permanent:
     return Permanent(
-        f"this site has the key ({', '.join(key)}), but table {table!r} does not, and other sites share that table. "
-        "Give the sink a `key` that suits all sites, and make it the table's primary key; or choose another table",
+        f"this {noun} has the key ({', '.join(key)}), but table {table!r} does not, and other {noun}s share that "
+        f"table. Give the sink a `key` that suits all {noun}s, and make it the table's primary key; "
+        "or choose another table",
         code="schema-changed",
     )
 
@@ -107,7 +107,7 @@ class TableFitter(SinkPart):
     def __post_init__(self) -> None:
         self._context = self.schemas.context
         self._overrides = {name: parse_type(word) for name, word in self._context.options.types.items()}
-        self._overrides |= SITE_TYPES if self.schemas.site else {}
+        self._overrides |= {self.schemas.scope.column: SCOPE_TYPE} if self.schemas.scope else {}
         self._compact = False
         """The database has refused a table because its rows were too wide."""
 
@@ -127,8 +127,8 @@ class TableFitter(SinkPart):
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
             fields = await self._declare_json_texts(plan, stored, declared, fields)
-            if self.schemas.site:
-                fields = await self._restrict_site_fields(plan, table, fields)
+            if self.schemas.scope:
+                fields = await self._restrict_scope_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
             is_strict = plan.constrained or stored
             batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
@@ -145,13 +145,15 @@ class TableFitter(SinkPart):
                 self._count_dropped_members(stored, declared, fitted)
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
-                if self.schemas.site and table is None:
-                    await self.schemas.index_sites(plan.table)
+                if self.schemas.scope and table is None:
+                    await self.schemas.index_scopes(plan.table)
                 has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
                 for notice in notices:
                     self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
-        if self.schemas.site:
-            raise Retryable(f"table {plan.name}: other sites are changing its columns", code="conflict")
+        if self.schemas.scope:
+            raise Retryable(
+                f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
+            )
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
 
     async def _declare_json_texts(
@@ -194,10 +196,10 @@ class TableFitter(SinkPart):
             if count := count_duplicate_keys(values):
                 fitted.changed[field.name, DUPLICATE_KEY] = count  # for an array, the evolution has counted them too
 
-    async def _restrict_site_fields(
+    async def _restrict_scope_fields(
         self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]
     ) -> list[Field]:
-        """Keep the declarations of one site from harming the others. Raises Permanent if its key would.
+        """Keep the declarations of one scope from harming the others. Raises Permanent if its key would.
 
         NOT NULL is ignored. A native type is only used for a new column: a cast to it could change stored values.
         """
@@ -209,7 +211,7 @@ class TableFitter(SinkPart):
             others = f"SELECT 1 FROM {self.schemas.quote_table(plan.table)} WHERE NOT ({own.text}) LIMIT 1"  # noqa: S608
             is_used = self.schemas.list_unique_keys(table) or await db.fetch_rows(others, *own.values)
             if is_used and await self.schemas.is_table_current(plan.table):
-                raise build_site_key_error(plan.name, plan.key)
+                raise build_scope_key_error(plan.name, plan.key, self.schemas.scope.noun)
         for field in fields:
             old = known.get(db.fold_case(field.name))
             native = field.native
@@ -302,7 +304,7 @@ class TableFitter(SinkPart):
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
-        if self.schemas.site and field.name == SITE:
+        if self.schemas.scope and field.name == self.schemas.scope.column:
             key = key or [field]  # a key gets a collation that tells all names apart
         return self.db.editor.choose_column(field, key, compact=self._compact)
 

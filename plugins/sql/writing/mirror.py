@@ -52,13 +52,13 @@ from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.unique_values import MirrorWriter
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
-from plugins.tables.sites import build_lost_rows_error
+from plugins.tables.scopes import build_lost_rows_error
 
 MAX_RECORDS = 60_000
 MAX_BYTES = 32 << 20
 """What the mirror holds in memory: more than one window of the log."""
 MAX_COUNTED_ROWS = 1000
-"""The rows that a commit of a site counts in each table that it has changed."""
+"""The rows that a commit of a scope counts in each table that it has changed."""
 
 
 class _Target(NamedTuple):
@@ -302,8 +302,8 @@ class Mirror(SinkPart):
         name = target.name
         steps = self._steps[target]
         is_truncated = any(isinstance(step, Batch) and step.change and step.change.action for _, step in steps)
-        if self.schemas.site and not (target.load or is_truncated):
-            await self._require_site_rows(name)
+        if self.schemas.scope and not (target.load or is_truncated):
+            await self._require_scope_rows(name)
         while True:
             writes: _Writes = []
             for writer, _ in steps:
@@ -327,10 +327,10 @@ class Mirror(SinkPart):
             ):
                 return writes  # otherwise a later step has changed the type of a column
 
-    async def _require_site_rows(self, name: str) -> None:
+    async def _require_scope_rows(self, name: str) -> None:
         has_rows = await self.schemas.describe_table(name) and await self.schemas.has_own_rows(name)
         if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
-            raise build_lost_rows_error(name, self.schemas.context.refresh)
+            raise build_lost_rows_error(name, self.schemas.scope.noun, self.schemas.context.refresh)
 
     async def _require_own_rows(self, target: _Target) -> None:
         if not target.load and await self.ownership.is_table_shared(target.name):
@@ -384,7 +384,7 @@ class Mirror(SinkPart):
             await self._swap_tables(transfer, names)
             for name in names if transfer.starts_over else ():
                 stale[name] = await self._list_stale_columns(name, loaded[name])
-        if self.schemas.site:
+        if self.schemas.scope:
             verifier = SqlVerifier(self.db, self.state, self.schemas)
             for name in sorted({*self._swaps, *(target.name for target in self._steps if not target.load)}):
                 await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
@@ -547,7 +547,7 @@ class Mirror(SinkPart):
 
     async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
         """List the columns that the task has created, and that the source no longer has."""
-        if not loaded or self.schemas.site or await self.ownership.is_table_shared(name):
+        if not loaded or self.schemas.scope or await self.ownership.is_table_shared(name):
             return []
         own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
         columns = await self.schemas.describe_columns(name)

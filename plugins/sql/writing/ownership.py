@@ -11,13 +11,12 @@ import hashlib
 from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plugin import Field, Permanent
-from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
-from plugins.tables.sites import name_sites_owner
+from plugins.tables.scopes import name_shared_owner
 
 _FIELDS = ("task", "name", "claim", "field")
 
@@ -34,7 +33,7 @@ class TableClaim(enum.StrEnum):
     JOINED = "joined"
     """It has begun to upsert into a table that already had rows."""
     INHERITED = "inherited"
-    """A site has found rows of its own, but no claims that tell which of their columns it has written."""
+    """A scope has found rows of its own, but no claims that tell which of their columns it has written."""
     PUBLISHED = "published"
     """It has published a run into the table, so a later full run may replace the rows."""
     WROTE = "wrote"
@@ -64,8 +63,8 @@ class TableOwnership(SinkPart):
 
     @property
     def owner(self) -> str:
-        """The task that owns the columns. All sites of a task own them together."""
-        return name_sites_owner(self.task) if self.schemas.site else self.task
+        """The task that owns the columns. All scopes of a task own them together."""
+        return name_shared_owner(self.task) if self.schemas.scope else self.task
 
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
@@ -136,8 +135,8 @@ class TableOwnership(SinkPart):
                     await self.add_claim(name, TableClaim.JOINED)
 
     async def is_table_shared(self, table: str) -> bool:
-        """Tell whether the table may have rows from before this task, or from another task. A site has its own rows."""
-        if self.schemas.site:
+        """Tell whether the table may have rows from before this task, or from another task. A scope has its own."""
+        if self.schemas.scope:
             return False
         return self.has_claim(table, TableClaim.JOINED) or bool(await self.state.find_other_writer(table))
 
@@ -168,7 +167,7 @@ class TableOwnership(SinkPart):
         return [column for column in columns if column not in computed and column.lower() not in rules.assigned]
 
     async def _select_filled_columns(self, name: str, columns: Sequence[str]) -> list[str]:
-        """Return the columns that have values. A site sees its own rows."""
+        """Return the columns that have values. A scope sees its own rows."""
         where = self.schemas.own_rows
         rows = f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {where.text}"
         return [
@@ -210,19 +209,19 @@ class TableOwnership(SinkPart):
         await self.refresh_claims(name)
 
     def _select_new_fields(self, name: str, fields: Iterable[str]) -> set[str]:
-        """Return the fields that the task has not written. A column that the sites created may be new to this one."""
+        """Return the fields that the task has not written. A column that the scopes created may be new to this one."""
         known = self.get_claimed_columns(name, TableClaim.WROTE)
-        created = set() if self.schemas.site else self.get_claimed_columns(name, TableClaim.CREATED)
+        created = set() if self.schemas.scope else self.get_claimed_columns(name, TableClaim.CREATED)
         return {*map(self.db.fold_case, fields)} - known - created
 
     async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
         """Apply `check_added_values`. An append does not record whether a table of the user had rows before it."""
-        if self.schemas.site and not self.has_claim(name, TableClaim.WROTE):
+        if self.schemas.scope and not self.has_claim(name, TableClaim.WROTE):
             await self._record_inherited_rows(name)
         await self.refresh_claims(name)
         has_written = self.has_claim(name, TableClaim.WROTE)
         overwrites = has_written and self.has_claim(name, TableClaim.PUBLISHED) and not appends
-        if self.schemas.site:
+        if self.schemas.scope:
             is_own = has_written and not self.has_claim(name, TableClaim.INHERITED)
         else:
             is_own = (overwrites or await self.is_own_table(name)) and not await self.is_table_shared(name)
@@ -238,7 +237,7 @@ class TableOwnership(SinkPart):
             check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own, defaulted=defaulted)
 
     async def _record_inherited_rows(self, name: str) -> None:
-        if await self._select_filled_columns(name, [SITE]):
+        if await self._select_filled_columns(name, [self.schemas.scope.column]):
             await self.refresh_claims(name)  # another shard may have written them, but only after it stored `WROTE`
             if not self.has_claim(name, TableClaim.WROTE):
                 async with self.db.transaction():

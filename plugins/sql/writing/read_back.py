@@ -139,7 +139,7 @@ class TableCopy(SinkPart):
         columns = await self.schemas.describe_columns(self.name)
         table = await self.schemas.describe_table(self.name)
         live = [SqlCondition(table.user_rows)] if table and table.user_rows else []
-        if self.schemas.site:
+        if self.schemas.scope:
             live.append(self.schemas.own_rows)
         if self.on_delete == "soft_delete" and DELETED_AT in columns:
             live.append(SqlCondition(f"{DELETED_AT} IS NULL"))

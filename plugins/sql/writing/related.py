@@ -96,7 +96,7 @@ class RelatedTables:
 
     def _create_publisher(self, schemas: SchemaManager, name: str, run: RunSummary) -> SqlPublisher:
         db = self.db
-        state = StateTables(db, self.place, run.task, name, site=schemas.site)
+        state = StateTables(db, self.place, run.task, name, scope=schemas.scope)
         ownership = TableOwnership(db, state, schemas, run.task)
         verifier = SqlVerifier(db, state, schemas)
         transfer = RowTransfer(db, schemas, ownership)

@@ -15,7 +15,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable
-from collect_node.plugin.context import SITE
 from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from plugins.sql.database import (
     EVERY_ROW,
@@ -30,7 +29,7 @@ from plugins.sql.database import (
 )
 from plugins.sql.writing.state import SHARD_COLUMN, StateTables
 from plugins.tables.names import ALL_SCHEMAS, split_name
-from plugins.tables.sites import build_missing_column_error
+from plugins.tables.scopes import build_missing_column_error
 
 ColumnValues = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""
@@ -49,7 +48,7 @@ class SchemaManager:
     """The tables of one schema, or of all if their names are qualified. `context`: that of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
-    selects the rows that the sink may count and delete: those of its `site`, the user's rows once it has described a
+    selects the rows that the sink may count and delete: those of its `scope`, the user's rows once it has described a
     table of an extension, or all rows. `declarations`: a cache for `resolve_field` that several instances share.
     """
 
@@ -64,8 +63,12 @@ class SchemaManager:
         self.context = context
         self.may_alter = True
         self.schema: str | None = context.options.schema
-        self.site = context.site
-        self.own_rows = SqlCondition(f"{db.quote_name(SITE)} = {PLACEHOLDER}", (self.site,)) if self.site else EVERY_ROW
+        self.scope = context.scope
+        self.own_rows = (
+            SqlCondition(f"{db.quote_name(self.scope.column)} = {PLACEHOLDER}", (self.scope.value,))
+            if self.scope
+            else EVERY_ROW
+        )
         self._tables: dict[str, TableSchema | None] = {}
         self._created_schemas: set[str] = set()
         self._versions: dict[str, str] = {}
@@ -98,26 +101,26 @@ class SchemaManager:
         if name not in self._tables:
             async with self._db.combine_statements():
                 if table := await self._db.catalog.describe_table(self.schema, name):
-                    self._require_site_column(name, table)
+                    self._require_scope_column(name, table)
                     if table.user_rows and name == self.context.options.table:
                         self.own_rows = SqlCondition(table.user_rows)
                     self._tables[name] = table
         return self._tables.get(name)
 
-    def _require_site_column(self, name: str, table: TableSchema) -> None:
-        """Keep a site away from all tables that are not meant for sites."""
-        column = table.columns.get(SITE)
-        if self.site and not (column and column.value_type.kind in ("text", "null")):
-            raise build_missing_column_error(name)
+    def _require_scope_column(self, name: str, table: TableSchema) -> None:
+        """Keep a scope away from all tables that are not meant for scopes."""
+        column = table.columns.get(self.scope.column)
+        if self.scope and not (column and column.value_type.kind in ("text", "null")):
+            raise build_missing_column_error(name, self.scope)
 
     async def has_own_rows(self, name: str) -> bool:
         statement = f"SELECT 1 FROM {self.quote_table(name)} WHERE {self.own_rows.text} LIMIT 1"
         return bool(await self._db.fetch_rows(statement, *self.own_rows.values))
 
     def list_unique_keys(self, table: TableSchema) -> list[tuple[str, ...]]:
-        """List the unique keys by which rows may be updated. A site can only use those that include its name."""
+        """List the unique keys by which rows may be updated. A scope can only use those that include its column."""
         keys = [table.primary_key, *(index.columns for index in table.indexes if index.unique)]
-        return [key for key in keys if key and (SITE in key or not self.site)]
+        return [key for key in keys if key and (self.scope.column in key or not self.scope)]
 
     async def describe_columns(self, name: str) -> dict[str, Column]:
         """Return the columns of a table as `index_columns` does."""
@@ -165,7 +168,7 @@ class SchemaManager:
         system, declaration = field.native
         if system != (self._db.editor.choose_column(Field("", TEXT)).native or ("",))[0]:
             return replace(field, native=None)
-        if self.site:
+        if self.scope:
             if (allowed := self._db.editor.restrict_declaration(declaration)) is None:
                 return replace(field, native=None)
             declaration = allowed
@@ -226,17 +229,17 @@ class SchemaManager:
                     await db.execute(statement)
                 return True
         except Permanent as error:
-            if not self.site or table is None or error.code not in ("value", "refused"):
+            if not self.scope or table is None or error.code not in ("value", "refused"):
                 raise
             listed = ", ".join(map(db.editor.format_column, columns)) or "a unique index"  # the error may quote any row
             raise Permanent(f"table {name} cannot get {listed}; change it by hand", code=error.code) from None
         finally:
             self.forget_table(name)
 
-    async def index_sites(self, name: str) -> None:
-        """Index the column of the site in a table without a key, so that the rows of one site are found quickly."""
+    async def index_scopes(self, name: str) -> None:
+        """Index the column of the scope in a table without a key, so that the rows of one scope are found quickly."""
         index = self._db.quote_name(f"collect_{hashlib.blake2b(name.encode(), digest_size=6).hexdigest()}")
-        create = f"CREATE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_name(SITE)})"
+        create = f"CREATE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_name(self.scope.column)})"
         if not self._db.is_columnar:
             await self._apply_ddl(
                 name, lambda table: [] if table and (table.primary_key or table.indexes) else [create]
@@ -323,9 +326,11 @@ class SchemaManager:
             if field in columns and column.value_type != columns[field].value_type and self._db.typed
         ]
         follows = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
-        if self.site:  # other sites have their keys there too, so it is never dropped
+        if self.scope:  # other scopes have their keys there too, so it is never dropped
             if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
-                raise Retryable(f"table {keyed_table}: another site has changed its key columns", code="conflict")
+                raise Retryable(
+                    f"table {keyed_table}: another {self.scope.noun} has changed its key columns", code="conflict"
+                )
         elif columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
             await self.drop_table(name)
         elif wider:

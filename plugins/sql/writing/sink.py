@@ -90,7 +90,7 @@ from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.related import RelatedTables, find_references
 from plugins.sql.writing.schema_manager import SchemaManager
-from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
+from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
     IDENTITIES,
@@ -205,7 +205,7 @@ class SqlSink(
 
     @property
     def accepted_encoding(self) -> str:
-        return "" if self.context.site else self.options.parsed_url.dialect.row_encoding
+        return "" if self.context.scope else self.options.parsed_url.dialect.row_encoding
 
     @property
     def _sweeps_rows(self) -> bool:
@@ -224,16 +224,16 @@ class SqlSink(
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
-        if self.context.site:
-            check_site_key(context.key)
+        if self.context.scope:
+            check_scope_key(self.context.scope, context.key)
             if STREAM_PLACEHOLDER not in self.options.table:
-                await self._admit_site(self.options.table)
+                await self._admit_scope(self.options.table)
         async with db.combine_statements():
             return await self._open_shard(db, context)
 
-    async def _admit_site(self, name: str) -> None:
+    async def _admit_scope(self, name: str) -> None:
         if name not in self._admitted:
-            await admit_site(self._ownership, name)
+            await admit_scope(self._ownership, name)
             self._admitted.add(name)
 
     async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
@@ -244,7 +244,7 @@ class SqlSink(
             starts_over = decide_publication(as_append, published) is Publication.REPLACE
             staged = (context.mode != "upsert" or starts_over) and not context.changes
             self._status = STAGED if staged else PUBLISHED
-            self._expects_new_keys = published is None and not (staged or context.changes or self.context.site)
+            self._expects_new_keys = published is None and not (staged or context.changes or self.context.scope)
             stored = await self._state.read_checkpoint(context.run, context.shard)
             if stored is None:
                 stored = NEW_CHECKPOINT
@@ -281,9 +281,9 @@ class SqlSink(
         if batch.change is not None and not (batch.records or batch.schema.fields):  # a checkpoint
             return
         name = self._name_table(batch)
-        if self.context.site:
-            check_site_batch(batch)
-            await self._admit_site(name)
+        if self.context.scope:
+            check_scope_batch(self.context.scope, batch)
+            await self._admit_scope(name)
         if self._mirror is not None:
             await self._mirror.add_batch(name, batch)
             return
@@ -479,9 +479,9 @@ class SqlSink(
         async with self._open_copy(copy, writes=True) as table:
             assert table is not None
             await table.ownership.refresh_claims()
-            if self.context.site:
-                check_site_batch(repair.rows)
-                await admit_site(table.ownership, table.name)
+            if self.context.scope:
+                check_scope_batch(self.context.scope, repair.rows)
+                await admit_scope(table.ownership, table.name)
             return await table.repair_rows(repair)
 
     @contextlib.asynccontextmanager
@@ -497,7 +497,7 @@ class SqlSink(
         else:
             db = await connect_sink_reader(self.context)
         try:
-            state = StateTables(db, await locate_state(db, options.schema), copy.task, name, site=self.context.site)
+            state = StateTables(db, await locate_state(db, options.schema), copy.task, name, scope=self.context.scope)
             schemas = SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
             yield TableCopy(
@@ -595,16 +595,19 @@ class SqlSink(
     async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
             options = self.options
-            if self.context.site and options.schema == ALL_SCHEMAS:
-                raise Permanent("sites may not choose the schema of a table; name one in `schema`", code="options")
+            if self.context.scope and options.schema == ALL_SCHEMAS:
+                raise Permanent(
+                    f"{self.context.scope.noun}s may not choose the schema of a table; name one in `schema`",
+                    code="options",
+                )
             self._db = await connect_database(self.context, target=name_target(options.schema, options.table))
-            self._db.hides_details = bool(self.context.site)
+            self._db.hides_details = bool(self.context.scope)
             self._schemas = SchemaManager(self._db, self.context)
             place = await locate_state(self._db, options.schema)
             if place.lacks_schema and options.schema:
                 await self._db.editor.ensure_schema(options.schema)
                 place = await locate_state(self._db, options.schema)
-            self._state = StateTables(self._db, place, task, options.table, site=self.context.site)
+            self._state = StateTables(self._db, place, task, options.table, scope=self.context.scope)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
             self._verifier = SqlVerifier(self._db, self._state, self._schemas)
             try:
@@ -694,7 +697,7 @@ def _group_sinks(sinks: Sequence[Sink[Any]]) -> Iterator[list[SqlSink]]:
     """Yield groups of sinks that differ only in their table. Leaves out those that have no table for themselves."""
     alike: dict[bytes, list[SqlSink]] = {}
     for sink in sinks:
-        if isinstance(sink, SqlSink) and not (sink.context.site or STREAM_PLACEHOLDER in sink.options.table):
+        if isinstance(sink, SqlSink) and not (sink.context.scope or STREAM_PLACEHOLDER in sink.options.table):
             alike.setdefault(msgspec.json.encode(msgspec.structs.asdict(sink.options) | {"table": ""}), []).append(sink)
     for members in alike.values():
         uses = Counter(sink.options.table for sink in members)

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
+from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.runs import (
     encode_position,
     require_current_run,
@@ -63,9 +64,9 @@ SHARDS_PER_STATEMENT = 500
 class StateTables:
     """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
 
-    def __init__(self, db: Database, place: StatePlace, task: str, target: str, *, site: str = "") -> None:
+    def __init__(self, db: Database, place: StatePlace, task: str, target: str, *, scope: Scope = NO_SCOPE) -> None:
         self._db = db
-        self._site = site
+        self._has_scope = bool(scope)
         self.place = place
         self.target = target
         self._scope = {"task": task, "target": target}
@@ -230,7 +231,7 @@ class StateTables:
 
     async def record_deletions(self, name: str, rows: int) -> None:
         """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
-        where, values = self.build_where(name=name) if self._site else (f"name = {PLACEHOLDER}", [name])
+        where, values = self.build_where(name=name) if self._has_scope else (f"name = {PLACEHOLDER}", [name])
         update = f"UPDATE {self.quoted_names[COUNTS]} SET min_rows = min_rows - {rows:d}"
         await self._db.execute(f"{update} WHERE {where}", *values)
 

@@ -117,9 +117,11 @@ class RowTransfer:
             field = self._db.fold_case(column.name)
             if (old := existing.get(field)) is None:
                 changes.append(column)
-            elif self._schemas.site:  # the table was fitted first, so it is at least as wide
+            elif self._schemas.scope:  # the table was fitted first, so it is at least as wide
                 if await self._schemas.would_round_integers(self._staged[name][0], old.field):
-                    problem = f"another site has made the column {old.name} of table {name} a float"
+                    problem = (
+                        f"another {self._schemas.scope.noun} has made the column {old.name} of table {name} a float"
+                    )
                     raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
             elif field not in fixed and name not in self._redefined:
                 # A column of integers that gets fractions becomes a float, or text if no number can hold both.
@@ -275,7 +277,7 @@ class RowTransfer:
 
     async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        own = self._schemas.own_rows if self._schemas.site else EVERY_ROW  # it also applies to the table of keys
+        own = self._schemas.own_rows if self._schemas.scope else EVERY_ROW  # it also applies to the table of keys
         key_names = {name: name_key_table(self._ownership, name, run.key) for name in names}
         key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
@@ -308,7 +310,7 @@ class RowTransfer:
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
         if not (columns := await self._schemas.describe_columns(name)):
             return 0
-        where = self._schemas.own_rows if self._schemas.site else EVERY_ROW
+        where = self._schemas.own_rows if self._schemas.scope else EVERY_ROW
         if on_delete == "soft_delete" and DELETED_AT in columns:
             where = join_and([where, SqlCondition(f"{self._db.quote_name(DELETED_AT)} IS NULL", ())])
         statement = f"SELECT COUNT(*) FROM {await self._schemas.quote_only(name)} WHERE {where.text}"

@@ -63,7 +63,7 @@ async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableM
     table = await schemas.describe_table(move.name)
     assert table is not None
     comparable = [name for name in names if table.columns[name].value_type == move.columns[name].value_type]
-    if not comparable or schemas.site:
+    if not comparable or schemas.scope:
         return False
     only = await schemas.quote_only(move.name)
     stored = await db.reader.digest_table(only, [table.columns[name] for name in comparable])

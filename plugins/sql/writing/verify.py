@@ -3,7 +3,7 @@
 A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
 that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many
 rows each table has, and the sink lowers that number whenever it deletes rows. Counting stops at `MAX_VERIFIED_ROWS`,
-so that it costs the same for any larger table. A site counts its own rows only.
+so that it costs the same for any larger table. A scope counts its own rows only.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 

@@ -43,7 +43,7 @@ from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
 from plugins.sql.database import Column, Database, ExtendedLines, ForeignKey, TableSchema, match_keys
 from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
-from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error, decode_batch
+from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_scope_key_error, decode_batch
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, TABLES
@@ -220,14 +220,14 @@ class ShardWriter(SinkPart):
             run = self.context.run
             staging = name_staging_table(self.schemas, task, run, name) if self.staged else ""
             self.schemas.check_column_names(name, ())
-            if self._key and not self.schemas.site:
+            if self._key and not self.schemas.scope:
                 await self.ownership.record_existing_rows(name)
             needs_rollback = self.context.changes or not self._key
             if needs_rollback and (reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name)):
                 risk = "leave a transaction half applied" if self._key else "store records twice"
                 self.schemas.context.warn(f"a crash can {risk}: {reason}")
             async with self.db.transaction():
-                if not (self._key or self.schemas.site):
+                if not (self._key or self.schemas.scope):
                     await self.state.claim_table(name)
                 await self.ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
@@ -374,7 +374,7 @@ class ShardWriter(SinkPart):
             and not (self.context.changes or (self.context.reports_deletes and CHANGE in names))
         ):
             key_table = name_key_table(self.ownership, name, self._key)
-            await self.schemas.ensure_key_table(key_table, name if self.schemas.site else table, self._key, RUN_COLUMN)
+            await self.schemas.ensure_key_table(key_table, name if self.schemas.scope else table, self._key, RUN_COLUMN)
         rules = await self.schemas.read_write_rules(name)
         columns = await self.schemas.describe_columns(table)
         given = {self.db.fold_case(field): field for field in names}
@@ -427,9 +427,9 @@ class ShardWriter(SinkPart):
         key = key if {*key} <= names else ()
         if key and not self.context.key and not isinstance(records, Columns | EncodedRows):
             _refuse_null_keys(records, key)
-        if constrained and known is not None and (self.schemas.site or not self.starts_over):
+        if constrained and known is not None and (self.schemas.scope or not self.starts_over):
             await self._require_same_key(name, known, key)
-        if self.staged and not (destination.prepared or self.schemas.site):
+        if self.staged and not (destination.prepared or self.schemas.scope):
             await self._prepare_staging(name, known, key)
         plan = TablePlan(
             name=name,
@@ -442,7 +442,7 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not (self.starts_over and destination.standalone),
             extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
         )
-        fit = self._fit_shared_table if self.staged and self.schemas.site else self._fit_table
+        fit = self._fit_shared_table if self.staged and self.schemas.scope else self._fit_table
         fitted = await fit(plan, batch, columnar=columnar, partial=partial)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
@@ -460,14 +460,14 @@ class ShardWriter(SinkPart):
         try:
             return await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
         except Permanent as error:
-            if (self.context.changes or self.schemas.site) and error.code == "schema-changed":
+            if (self.context.changes or self.schemas.scope) and error.code == "schema-changed":
                 raise self._explain_changed_type(plan.name, error) from error
             raise
         finally:
             self.schemas.forget_if_missing(plan.table)
 
     async def _fit_shared_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
-        """Fit the table that all sites share, and then let the staging table of this site follow it."""
+        """Fit the table that all scopes share, and then let the staging table of this scope follow it."""
         name = plan.name
         staging = plan.table
         extra = tuple(field for field in plan.extra if field.name != SHARD_COLUMN)
@@ -484,10 +484,10 @@ class ShardWriter(SinkPart):
     def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
         """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
         remedy: Remedy = error.remedy_parts
-        if self.schemas.site:  # a full refresh does not change the types of a shared table
+        if self.schemas.scope:  # a full refresh does not change the types of a shared table
             remedy = error.remedy and (
-                "Other sites share that column; to change its type, alter the table by hand. To keep the old type, "
-                "convert the field with `types` in the transform `fields`"
+                f"Other {self.schemas.scope.noun}s share that column; to change its type, alter the table by hand. "
+                "To keep the old type, convert the field with `types` in the transform `fields`"
             )
         elif self.context.mode == "append":
             remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
@@ -497,8 +497,8 @@ class ShardWriter(SinkPart):
         old = table.primary_key
         differs = old and key and {*map(self.db.fold_case, old)} != {*map(self.db.fold_case, key)}
         if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
-            if self.schemas.site:
-                raise build_site_key_error(name, key)
+            if self.schemas.scope:
+                raise build_scope_key_error(name, key, self.schemas.scope.noun)
             raise Permanent(
                 f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}).",
                 remedy=(
@@ -727,8 +727,8 @@ class ShardWriter(SinkPart):
 
 
 def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = ()) -> str:
-    """Return the name of the table that records which run wrote each key last. Sites with the same `key` share it."""
-    name = _name_internal_table(ownership.owner, table, *(key if ownership.schemas.site else ()))
+    """Return the name of the table that records which run wrote each key last. Scopes with the same `key` share it."""
+    name = _name_internal_table(ownership.owner, table, *(key if ownership.schemas.scope else ()))
     return ownership.schemas.name_sibling(table, name)
 
 

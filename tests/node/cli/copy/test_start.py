@@ -1,8 +1,11 @@
 """A copy imports and starts only what its job needs."""
 
 import asyncio
+import contextlib
 import functools
 import os
+import re
+import sqlite3
 import subprocess
 import sys
 import time
@@ -24,7 +27,8 @@ UNUSED_PACKAGES = {
     "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
     "zeroconf",
 }  # fmt: skip
-UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog", "node.sites.main")
+UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog")
+UNUSED_FEATURES = re.compile(r"(collect_node|node|plugins)\b.*[._](site|migrat|structure)")
 
 pytestmark = [
     pytest.mark.real_start,
@@ -43,8 +47,20 @@ def test_a_tiny_copy_imports_few_modules_and_each_once(tmp_path: Path) -> None:
     assert pq.read_table("out.parquet").to_pylist() == [{"id": 1, "name": "a"}]
     assert imports["msgspec"] == imports["pyarrow.lib"] == imports["node.execution.jobs.job"] == 1
     assert not {name.partition(".")[0] for name in imports} & UNUSED_PACKAGES
-    assert not [name for name in imports if name.startswith(UNUSED_PARTS)]
+    assert not [name for name in imports if name.startswith(UNUSED_PARTS) or UNUSED_FEATURES.match(name)]
     assert imports.total() <= MAX_MODULES
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_a_copy_of_a_database_imports_nothing_of_sites_or_migrations() -> None:
+    with contextlib.closing(sqlite3.connect("in.db")) as database:
+        database.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)")
+    environment = {**os.environ, "PYTHONVERBOSE": "1"}  # unlike the profile, it also shows `import_module`
+    done = subprocess.run([*COMMAND, "in.db", "out.db"], env=environment, capture_output=True, check=True)
+    imports = re.findall(r"import '([\w.]+)'", done.stderr.decode())
+    assert {"node.execution.jobs.job", "plugins.sql.writing.sink"} <= {*imports}
+    assert not [*filter(UNUSED_FEATURES.match, imports)]
 
 
 def test_a_forked_worker_holds_nothing_of_the_command_and_dies_with_it() -> None:

@@ -37,6 +37,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.arrow import build_array
 from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.context import Scope
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
@@ -113,7 +114,7 @@ class Site:
     @contextlib.asynccontextmanager
     async def create_sink(self) -> AsyncIterator[Any]:
         sink = self.db.plugin()
-        await sink.initialize(replace(make_context(self.options, roots=self.db.roots), site=self.name))
+        await sink.initialize(replace(make_context(self.options, roots=self.db.roots), scope=Scope("_site", self.name)))
         try:
             yield sink
         finally:

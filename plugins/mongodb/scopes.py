@@ -1,37 +1,37 @@
-"""A collection that the sites of a task share. Every document has the field `_site`, which has an index.
+"""A collection that the scopes of a task share. Every document has the scope's field, which has an index.
 
-A site's `_id` is an object that begins with the site, such as `{_site: "berlin", id: 7}`. In an upsert, the rest is the
-key. So no site can name a document of another one, or needs a unique index that the other sites would have to obey.
+An `_id` is an object that begins with the scope, such as `{_site: "berlin", id: 7}`. In an upsert, the rest is the
+key. So no scope can name a document of another one, or needs a unique index that the other scopes would have to obey.
 
-The collection is never renamed or replaced. To replace the documents of a site, the new ones are merged into it, and
-the site's other documents are deleted afterwards.
+The collection is never renamed or replaced. To replace the documents of a scope, the new ones are merged into it, and
+the scope's other documents are deleted afterwards.
 """
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import Scope
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.sites import name_main_task, name_sites_owner
+from plugins.tables.scopes import name_main_task, name_shared_owner
 
 TASKS = f"{INTERNAL_PREFIX}tasks"
 SOURCE_ID = "_source_id"
 DELETE_CHUNK = 1000
 
 
-def match_site(site: str) -> dict[str, Any]:
-    """Match the documents of a site; all documents if there is none."""
-    return {SITE: site} if site else {}
+def match_scope(scope: Scope) -> dict[str, Any]:
+    """Match the documents of a scope; all documents if there is none."""
+    return {scope.column: scope.value} if scope else {}
 
 
-def qualify_id(document: dict[str, Any], site: str, key: Sequence[str]) -> dict[str, Any]:
-    """Return the document with the site and the key in its `_id`. Without a key, its own `_id` is the key."""
+def qualify_id(document: dict[str, Any], scope: Scope, key: Sequence[str]) -> dict[str, Any]:
+    """Return the document with the scope and the key in its `_id`. Without a key, its own `_id` is the key."""
     if not (key or "_id" in document):
         return document
-    identity = {SITE: site} | {name: document[name] for name in key or ["_id"] if name != SITE}
+    identity = {scope.column: scope.value} | {name: document[name] for name in key or ["_id"] if name != scope.column}
     if "_id" in document and "_id" not in identity:
         document = {**document, SOURCE_ID: document["_id"]}
     return {**document, "_id": identity}
@@ -46,26 +46,26 @@ def restore_id(document: dict[str, Any]) -> dict[str, Any]:
     return document
 
 
-async def claim_collection(target: Collection, task: str) -> None:
-    """Reserve a collection for the sites of a task. Raises Permanent if anybody else uses it."""
+async def claim_collection(target: Collection, task: str, scope: Scope) -> None:
+    """Reserve a collection for the scopes of a task. Raises Permanent if anybody else uses it."""
     tasks = target.database[TASKS]
-    owner = name_sites_owner(task)
+    owner = name_shared_owner(task)
     claim = {"_id": f"{owner} {target.name}"}
     if await tasks.find_one(claim):
         return
     others = {"collection": target.name, "task": {"$ne": name_main_task(task)}}
     is_used = await read_collection_id(target) and (await target.find_one({}) or await tasks.find_one(others))
-    # Read the claim again: another site may have begun meanwhile.
+    # Read the claim again: another scope may have begun meanwhile.
     if target.name.startswith((INTERNAL_PREFIX, "system.")) or (is_used and not await tasks.find_one(claim)):
-        reason = f"the collection {target.name!r} was not created by the sites of this task"
+        reason = f"the collection {target.name!r} was not created by the {scope.noun}s of this task"
         raise Permanent(f"{reason}; choose another collection, or drop it", code="table-taken")
     await tasks.update_one(claim, {"$set": {"task": owner, "collection": target.name}}, upsert=True)
 
 
-async def open_collection(target: Collection, task: str) -> None:
+async def open_collection(target: Collection, task: str, scope: Scope) -> None:
     """Claim a collection, and create it with its index."""
-    await claim_collection(target, task)
-    await target.create_index(SITE)
+    await claim_collection(target, task, scope)
+    await target.create_index(scope.column)
 
 
 async def read_collection_id(target: Collection) -> Any:
@@ -75,14 +75,14 @@ async def read_collection_id(target: Collection) -> Any:
 
 
 async def find_replaced(
-    target: Collection, site: str, source: Collection, id_field: str, absent: Mapping[str, Any]
+    target: Collection, scope: Scope, source: Collection, id_field: str, absent: Mapping[str, Any]
 ) -> AsyncIterator[dict[str, Any]]:
-    """Yield filters for the documents of a site that `source` lacks.
+    """Yield filters for the documents of a scope that `source` lacks.
 
     `id_field`: where `source` has their `_id`. `absent`: the condition on `found`, the documents with that id.
     """
     steps: list[dict[str, Any]] = [
-        {"$match": {SITE: site}},
+        {"$match": {scope.column: scope.value}},
         {"$project": {"_id": 1}},
         {"$lookup": {"from": source.name, "localField": "_id", "foreignField": id_field, "as": "found"}},
         {"$match": absent},

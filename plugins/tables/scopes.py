@@ -1,0 +1,40 @@
+"""Names the owner of a table that the scopes of a task share, and says why a scope cannot write into a table."""
+
+import re
+
+from collect_node.plugin import Permanent, Type
+from collect_node.plugin.context import Scope
+from collect_node.plugin.remedies import Rerun
+
+SCOPE_TYPE = Type("text", length=63)
+"""The type of a scope's column. It takes precedence over the option `types`, and over the type of the values."""
+
+
+def name_main_task(task: str) -> str:
+    """Return the id of the whole task. The task id of a scope is that id, followed by a digest."""
+    return re.sub(r"-[0-9a-f]{12}$", "", task)
+
+
+def name_shared_owner(task: str) -> str:
+    """Return the same name for the task ids of all scopes of a task. No other task can have it."""
+    return f"{name_main_task(task)} (sites)"  # as version 3.0 has stored it
+
+
+def build_missing_column_error(table: str, scope: Scope) -> Permanent:
+    remedy = "choose another table, or add that column and put it first in the primary key"
+    problem = f"table {table!r} has no text column {scope.column}, so {scope.noun}s cannot write there"
+    return Permanent(f"{problem}; {remedy}", code="table-taken")
+
+
+def build_lost_rows_error(table: str, noun: str, refresh: Rerun) -> Permanent:
+    """Another scope may have created a dropped table again, so a mirror must look for its own rows."""
+    problem = f"table {table!r} was dropped or emptied, so the copy of this {noun} is incomplete"
+    return Permanent(problem, code="sink-behind", remedy=("to load it again, ", refresh))
+
+
+def build_collation_error(table: str, scope: Scope) -> Permanent:
+    problem = (
+        f"the column {scope.column} of table {table!r} cannot tell the name of this {scope.noun} "
+        f"from that of another {scope.noun}"
+    )
+    return Permanent(f"{problem}; give the column a binary collation", code="table-taken")
