@@ -29,6 +29,7 @@ The node finds plugins, and learns what they can do, through these modules:
 
     registry      finds the installed plugins by kind and name
     entry_points  reads the entry points of the installed packages
+    traits        what the node knows about a built-in plugin without importing it
     capabilities  the capabilities that only built-in plugins have
 
 Any plugin may import those, and the shared folders:

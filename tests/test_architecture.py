@@ -20,8 +20,10 @@ from node.cli.copy.messages import STREAM_WORDING
 from node.cli.diff.addresses import DIFF_WORDING
 from node.cli.migrate.session import MIGRATION_WORDING
 from node.extensions import list_extensions, load_extension
+from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
+from plugins.traits import TRAITS, PluginTraits
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
@@ -506,6 +508,53 @@ def test_the_node_does_not_name_a_later_system(system: bytes) -> None:
     """A system describes itself in `plugins/NAME/system.py`, so a new warehouse needs no change to the node."""
     files = [path for path in (ROOT / "node").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
     assert [format_path(path) for path in files if system in path.read_bytes().lower()] == []
+
+
+def list_plugin_names() -> set[str]:
+    roles = ("sources", "sinks", "transforms")
+    return {point.name for role in roles for point in read_entry_points(f"collect_node.{role}")}
+
+
+def list_compared(node: ast.AST) -> list[ast.AST]:
+    match node:
+        case ast.Compare(left, _, others):
+            return [left, *others]
+        case ast.Match(subject, cases):
+            return [subject, *(case.pattern for case in cases)]
+    return []
+
+
+def list_literals(node: ast.AST, constants: dict[str, ast.expr]) -> list[object]:
+    """List the values that an operand spells out, itself or through a constant."""
+    match node:
+        case ast.Constant(value):
+            return [value]
+        case ast.Name(name) | ast.Attribute(_, name) if name in constants:
+            return list_literals(constants[name], {})
+        case ast.Tuple() | ast.List() | ast.Set() | ast.Starred() | ast.MatchValue() | ast.MatchOr():
+            return [value for child in ast.iter_child_nodes(node) for value in list_literals(child, constants)]
+    return []
+
+
+def test_the_node_does_not_compare_the_name_of_a_plugin(product: SyntaxNodes) -> None:
+    """It asks the plugin's class or `System`, or `plugins.traits`."""
+    kinds = (ast.Assign, ast.Compare, ast.Match)
+    nodes = [(path, node) for path, node in product if isinstance(node, kinds) and path.is_relative_to(ROOT / "node")]
+    assignments = [node for _, node in nodes if isinstance(node, ast.Assign) and node.col_offset == 0]
+    constants = {ast.unparse(node.targets[0]): node.value for node in assignments}
+    names = list_plugin_names()
+    wrong = [
+        f"{format_path(path)}:{node.lineno}"
+        for path, node in nodes
+        if any(names.intersection(list_literals(operand, constants)) for operand in list_compared(node))
+        if any(re.search(r"plugin|(facts|system)\.(source|sink)$", ast.unparse(each)) for each in list_compared(node))
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_each_trait_belongs_to_a_plugin_and_is_used(product: SyntaxNodes) -> None:
+    assert TRAITS.keys() <= list_plugin_names()
+    assert {*PluginTraits.__struct_fields__} <= {node.attr for _, node in product if isinstance(node, ast.Attribute)}
 
 
 def list_texts(product: SyntaxNodes) -> list[tuple[Path, str]]:

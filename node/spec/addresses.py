@@ -13,6 +13,7 @@ from collect_node.plugin import System
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.tables.names import ALL_SCHEMAS
+from plugins.traits import TRAITS, get_traits
 
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""
@@ -82,7 +83,7 @@ def find_url_table(address: str) -> str:
 def uses_sqlalchemy(address: str) -> bool:
     """Check whether a URL goes to a third party's driver, which may read any part of it as it likes."""
     system = find_system(address)
-    return system is not None and system.source == "sqlalchemy"
+    return system is not None and TRAITS[system.source].has_foreign_driver
 
 
 def list_known_schemes() -> list[str]:
@@ -190,8 +191,8 @@ def choose_change_source(source: Mapping[str, Any]) -> str:
 
 def has_schemas(table: Mapping[str, Any]) -> bool:
     """Check whether a source or sink is a database of PostgreSQL or DuckDB. False if only a site knows."""
-    if table.get("plugin") != "sql":
-        return table.get("plugin") == "postgresql-changes"
+    if not get_traits(table).has_dialect:
+        return get_traits(table).has_schemas
     if url := str(table.get("connection_url") or table.get("url") or ""):
         return get_scheme(url) in ("postgresql", "postgres", "duckdb")
     return (table.get("engine") or SUFFIXES.get(split_suffix(str(table.get("path")))[0])) == "duckdb"

@@ -31,6 +31,7 @@ from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
+from plugins.traits import TRAITS
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
 """Keys of a bound table that are not options of its plugin."""
@@ -258,7 +259,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         raise InvalidOption("ssh" if spec.ssh else "tls", "cannot be used with a file store", remedy="remove it")
     if spec.ssh is not None:
         check_hosts("ssh/host", f"[{spec.ssh.host}]" if ":" in spec.ssh.host else spec.ssh.host)
-    if spec.allow_sql and connection.info.plugin != "sql":
+    if spec.allow_sql and not TRAITS[connection.info.plugin].has_dialect:
         raise InvalidOption("allow_sql", "has no effect, because this is not an SQL database", remedy="remove it")
     if len(spec.nodes) > 100 or not all(0 < len(node) <= 64 for node in spec.nodes):
         raise InvalidOption("nodes", "must be up to 100 names of nodes")
@@ -433,7 +434,7 @@ def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
     path = table.get("path")
     if "plugin" in table:
         return table["plugin"]
-    if info.plugin and not (info.plugin == "http" and path):
+    if info.plugin and not (TRAITS[info.plugin].is_api and path):
         system = addresses.find_system(info.url)
         try:
             return addresses.choose_system_plugin(system, role) if system else info.plugin
@@ -451,7 +452,12 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
     fields = plugin.Options.__struct_encode_fields__
     is_file = info.url.startswith(("duckdb:", "sqlite:")) or get_store_option(info.url)
     option = "path" if is_file or "url" not in fields else "url"
-    needed = [option, *info.options, *["headers"] * info.url.startswith("http"), *["password"] * (info.plugin == "sql")]
+    needed = [
+        option,
+        *info.options,
+        *["headers"] * info.url.startswith("http"),
+        *["password"] * TRAITS[info.plugin].has_dialect,
+    ]
     if not set(needed).issubset(fields):
         raise InvalidOption("plugin", f"cannot use the connection {info.name!r}", remedy="leave out plugin")
     for name in _FORBIDDEN_IN_TASK:

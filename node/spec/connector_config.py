@@ -18,6 +18,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.problems import describe_type, escape_pointer, find_closest_word
+from plugins.traits import TRAITS, get_traits
 
 MAX_SPEC_BYTES = 200_000
 """The most YAML that a submit parses."""
@@ -38,7 +39,7 @@ def list_connector_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
     return [
         located
         for located in tables
-        if located[1].get("plugin") in ("singer", "airbyte") and located[1].get("check_config", True)
+        if get_traits(located[1]).has_config_schema and located[1].get("check_config", True)
     ]
 
 
@@ -46,7 +47,7 @@ def check_connector_config(table: PluginTable, details: ConnectorDetails | None,
     """List the errors in a table that has passed the check of its plugin."""
     details = details or ConnectorDetails()
     manifest = table.get("manifest", "")
-    if details.plugin not in ("exec", table["plugin"]):
+    if TRAITS[details.plugin].has_config_schema and details.plugin != table["plugin"]:
         remedy = f'write plugin = "{details.plugin}"'
         return [ProblemItem(pointer=f"{pointer}/plugin", message="is not the protocol of this program", remedy=remedy)]
     if details.runs_manifests and not manifest:

@@ -11,6 +11,7 @@ from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import build_converter
+from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 
@@ -279,7 +280,7 @@ COMPONENTS_SUFFIX = " with components.py"
 
 def get_program_name(table: PluginTable) -> str | None:
     """Return the program in `[exec]` that a source or a sink runs. With Python components, it counts as another."""
-    if "program" not in table or table.get("plugin") not in ("airbyte", "exec", "singer"):
+    if "program" not in table or not get_traits(table).runs_program:
         return None
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 

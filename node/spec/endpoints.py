@@ -9,6 +9,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
 from node.systems import load_systems
 from plugins.tables.names import ALL_SCHEMAS
+from plugins.traits import TRAITS
 
 _PLUGIN_TITLES = {
     "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",
@@ -57,7 +58,7 @@ def _name_system(table: Mapping[str, Any]) -> str:
     systems = load_systems()
     url = _URL.match(str(table.get("url")))
     scheme = url["scheme"] if url else ""
-    if plugin == "sql" and str(table.get("path")).endswith(".duckdb"):
+    if TRAITS[plugin].has_dialect and str(table.get("path")).endswith(".duckdb"):
         scheme = "duckdb"
     own_system = systems.find_by_plugin(plugin)
     if own_system is not None and scheme:

@@ -9,13 +9,14 @@ from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.streams import list_all_transforms
 from node.spec.tenant_grants import UPSTREAM, explain_grant
+from plugins.traits import get_traits
 
 DIGEST_MARK = "#"
 
 
 def get_function_name(table: PluginTable) -> str | None:
     """Return the function that a transform runs, as `[exec] functions` names it."""
-    return str(table["function"]) if table.get("plugin") == "python" and "function" in table else None
+    return str(table["function"]) if "function" in table and get_traits(table).runs_function else None
 
 
 def format_offer(function: str, digest: str) -> str:

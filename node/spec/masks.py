@@ -19,6 +19,7 @@ from typing import Any
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.functions import get_function_name
 from node.spec.streams import choose_cursor_field, list_all_transforms, merge_stream_rules
+from plugins.traits import get_traits
 from state.facts import HIDDEN_VALUE
 
 DROP = "drop"
@@ -96,7 +97,7 @@ def hides_cursor(spec: TaskSpec, stream: str) -> bool:
     steps = [*spec.transform, *rule.transform] if stream else list_all_transforms(spec)
     steps = [step for step in steps if not stream or step.get("stream", "") in ("", stream)]
     for index, step in enumerate(steps):
-        if step["plugin"] not in ("fields", "schema") or "." in name:  # its later name is unknown
+        if not get_traits(step).is_declarative or "." in name:  # its later name is unknown
             return any(map(_is_hiding_step, steps[index:]))
         if name in (*step.get("mask", ()), *step.get("drop", ())) or name not in (_get_kept_fields(step) or [name]):
             return True
@@ -116,7 +117,7 @@ def conceal_cursor(spec: TaskSpec, stream: str, cursor: Any) -> Any:
 
 def _is_hiding_step(step: PluginTable) -> bool:
     """A transform of another package may hide any field."""
-    is_foreign = step["plugin"] not in ("fields", "schema", "python")
+    is_foreign = not (get_traits(step).is_declarative or get_traits(step).runs_function)
     return is_foreign or bool(_get_kept_fields(step)) or any(map(step.get, ("mask", "drop", "masks")))
 
 
@@ -130,7 +131,7 @@ def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[P
 
     `base`: the transforms before both edits.
     """
-    masking = {step["function"] for step in loser if step["plugin"] == "python" and step.get("masks")}
+    masking = {step["function"] for step in loser if get_traits(step).runs_function and step.get("masks")}
     steps = [step | {"masks": True} if get_function_name(step) in masking else step for step in winner]
     for index, step in enumerate(loser):
         if not _is_carried_over(step, winner, base):
@@ -144,7 +145,7 @@ def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[P
 
 def get_mask_secret(step: PluginTable) -> str:
     """Return the name of the secret with which a transform hashes; "" if there is none."""
-    return step["mask_key"]["secret"] if step["plugin"] == "fields" and step.get("mask_key") else ""
+    return step["mask_key"]["secret"] if get_traits(step).edits_fields and step.get("mask_key") else ""
 
 
 def list_mask_secrets(steps: Iterable[PluginTable]) -> list[str]:
@@ -153,13 +154,13 @@ def list_mask_secrets(steps: Iterable[PluginTable]) -> list[str]:
 
 def has_unknown_masks(transforms: list[PluginTable]) -> bool:
     """Check whether `fields` steps may hide values in ways that `keep_masks` cannot tell from other changes."""
-    return any(step.get("plugin") == "fields" and step.keys() & {"compute", "set", "where"} for step in transforms)
+    return any(get_traits(step).edits_fields and step.keys() & {"compute", "set", "where"} for step in transforms)
 
 
 def may_copy_values(merged: list[PluginTable], loser: list[PluginTable]) -> bool:
     """Check whether code that the loser did not know sees the fields that it hides. A replica cannot read that code."""
     hides = any(step.keys() & {"mask", "drop", "keep", "masks"} for step in loser)
-    return hides and any(step["plugin"] not in ("fields", "schema") and step not in loser for step in merged)
+    return hides and any(not get_traits(step).is_declarative and step not in loser for step in merged)
 
 
 def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
@@ -189,7 +190,7 @@ def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[Pl
 
     It is left out if the winner calls the same function, or has edited the step and it does not declare `masks`.
     """
-    if step["plugin"] == "fields" or (step["plugin"] == "schema" and step.get("new_fields") != "discard"):
+    if get_traits(step).edits_fields or (get_traits(step).limits_fields and step.get("new_fields") != "discard"):
         return False
     function = get_function_name(step)
     if step in winner or (function and function in map(get_function_name, winner)):
@@ -201,7 +202,7 @@ def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[Pl
 def _list_missing_steps(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
     """List the `fields` steps that hide, after the winner, what only the `fields` steps of the loser hide."""
     steps = list[PluginTable]()
-    for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
+    for stream in sorted({step.get("stream", "") for step in loser if get_traits(step).edits_fields}):
         if options := _build_missing_options(_trace_fields(winner + steps, stream), _trace_fields(loser, stream)):
             steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})
     return steps
@@ -210,7 +211,7 @@ def _list_missing_steps(winner: list[PluginTable], loser: list[PluginTable]) -> 
 def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:
     protections = _Protections()
     for step in steps:
-        if step["plugin"] == "fields" and step.get("stream", "") in ("", stream):
+        if get_traits(step).edits_fields and step.get("stream", "") in ("", stream):
             protections.add_step(step)
     return protections
 

@@ -12,6 +12,7 @@ from node.spec.own_tables import OWN_TABLES, explain_own_tables, writes_into_sou
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from plugins.tables.names import check_patterns
+from plugins.traits import TRAITS, get_traits
 
 _NEVER_PUBLISHED = (
     'source.idle_timeout: with "never" the run does not end, and files become visible only at the end of a run; '
@@ -126,7 +127,7 @@ def _check_own_tables(
         return plugins.context.connections.get(make_connection_key(spec.tenant, name)) if name else None
 
     follows = plugins.registry.get_source(spec.source["plugin"]).captures_changes
-    is_sql = spec.source["plugin"] == sink["plugin"] == "sql"
+    is_sql = TRAITS[spec.source["plugin"]].has_dialect and TRAITS[sink["plugin"]].has_dialect
     is_local = spec.sites is None  # the connections and files of a site are its own, whatever their names
     if (follows or is_sql) and is_local and writes_into_source(spec.source, sink, find_connection):
         problems.add(
@@ -149,7 +150,7 @@ def _check_temporary_slot(spec: TaskSpec, sink: SinkTraits, problems: SpecProble
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
     """The tables of a history may share a queue, because each record names its table."""
-    if table["plugin"] == "redis" and "hash" in table:
+    if get_traits(table).has_hashes and "hash" in table:
         problems.add(f"{pointer}/hash", "cannot hold a history of several tables", remedy="use stream or list")
 
 

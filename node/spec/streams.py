@@ -27,6 +27,7 @@ from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
 from plugins.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
+from plugins.traits import get_traits
 from state.facts import SinkSettings, StreamPlan
 
 REPEATED_ROWS = "each run appends all its rows again"
@@ -435,7 +436,7 @@ def fill_stream_name(table: Mapping[str, Any], name: str) -> PluginTable:
 
     For Delta Lake, `~` takes the place of `%`, because its readers decode a path twice.
     """
-    mark = "~" if table.get("plugin") == "delta" else "%"
+    mark = get_traits(table).path_escape
     return {
         option: value if option in ("secret", "key") else _fill_value(option, value, name, mark)
         for option, value in table.items()

@@ -237,7 +237,7 @@ async def test_a_scope_may_have_another_column(
     if sink == "sql":
         destination = Destination(SqlSink, {"path": "t.db", "table": "{stream}"}, read_table, tmp_path)
     elif sink == "sqlalchemy":
-        options = {"url": f"sqlite+pysqlite:///{tmp_path}/t.db", "table": "{stream}"}
+        options = {"url": "sqlite+pysqlite:///t.db", "table": "{stream}"}
         destination = Destination(SqlAlchemySink, options, read_table, tmp_path)
     elif sink == "mongodb":
         destination = open_collection(request.getfixturevalue("url"), request.getfixturevalue("database"))

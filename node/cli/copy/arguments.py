@@ -39,9 +39,9 @@ from plugins.options.credential_names import Certainty, is_credential, rate_cred
 from plugins.options.decoding import list_secrets
 from plugins.registry import Registry
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, qualify_name
+from plugins.traits import get_traits
 
 Table = dict[str, Any]
-FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 FOLLOW_SCHEDULE = "every 10s"
 """How a mesh follows a source that `ReadsOffsets`, for `--save`."""
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
@@ -216,7 +216,11 @@ def build_task(
     ):
         raise UsageError('the data has no name; name its table, as with sink_table="orders"')
     table = _select_tables(task, arguments, stem)
-    if arguments.tables and sink["plugin"] == "sql" and (arguments.query or not find_table_option(source["plugin"])):
+    if (
+        arguments.tables
+        and get_traits(sink).has_dialect
+        and (arguments.query or not find_table_option(source["plugin"]))
+    ):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
     if arguments.follow and table == STREAM_PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
         task["combine_streams"] = True
@@ -235,12 +239,12 @@ def build_task(
     if reads_offsets and task["source"] is source and task["sink"] is sink:
         choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
     _add_expressions(task, arguments)
-    if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
+    if get_traits(sink).has_hashes and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table
         sink |= (
             {"hash": ":".join([label, *(f"{{{key}}}" for key in sink["key"])])} if "key" in sink else {"list": label}
         )
-    is_one_api_shard = source["plugin"] == "http" and "range" not in task  # a limit would slow its requests
+    is_one_api_shard = get_traits(source).is_api and "range" not in task  # a limit would slow its requests
     if sink["plugin"] == CALLER and not is_one_api_shard and isinstance(limits := task.setdefault("limits", {}), dict):
         limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
@@ -319,9 +323,9 @@ def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> Non
 
 
 def _check_endless_output(sink: Table, address: str) -> None:
-    if address == addresses.STANDARD_STREAM and sink["plugin"] != "jsonl":
+    if address == addresses.STANDARD_STREAM and not get_traits(sink).is_streamable:
         raise UsageError("with --follow, standard output takes only JSON Lines; leave out --format")
-    if sink["plugin"] in FILE_PLUGINS and addresses.split_suffix(address)[0]:
+    if get_traits(sink).is_file and addresses.split_suffix(address)[0]:
         raise UsageError("--follow adds a file for the changes of every few seconds; name a folder, such as lake/")
 
 
@@ -342,13 +346,13 @@ def _choose_offset_mode(task: Table, arguments: CopyArguments, *, address: str) 
 def _follow_source(task: Table, *, keep_slot: bool) -> None:
     """Turn a copy of tables into a mirror or a history of them."""
     source = task["source"]
-    if source["plugin"] == "sql":
+    if get_traits(source).has_dialect:
         source |= {"schema": schema} if (schema := source.get("schema") or find_default_schema(source)) else {}
         source.pop("exclude", None)
         if tables := [name for name, rule in task.pop("streams", {}).items() if not rule["skip"]]:
             source["tables"] = tables
     source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
-    if source["plugin"] == "postgresql-changes":
+    if get_traits(source).has_slot:
         source["temporary_slot"] = not keep_slot
     task["mode"] = "incremental"
 
@@ -363,13 +367,14 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     except (addresses.InvalidAddress, ValueError) as error:
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None
-    if file_format and table["plugin"] not in FILE_PLUGINS and file_format not in _OTHER_FORMATS:
+    if file_format and not get_traits(table).is_file and file_format not in _OTHER_FORMATS:
         raise UsageError(
             f"{'--source-format' if role == 'source' else '--format'} applies to files, not to this {role}"
         )
     table |= copy.deepcopy(connection.options) | ({"password": connection.password} if connection.password else {})
     option = "url" if "url" in table else "path"
-    if table["plugin"] in ("http", *FILE_PLUGINS) and str(table.get(option)).startswith(("http://", "https://")):
+    traits = get_traits(table)
+    if (traits.is_api or traits.is_file) and str(table.get(option)).startswith(("http://", "https://")):
         url = urlsplit(table[option])
         pairs = parse_qsl(url.query, keep_blank_values=True)
         if hidden := {name: value for name, value in pairs if is_credential(name, in_request=True)}:
@@ -419,15 +424,15 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     source = task["source"]
     tables = arguments.tables
     option = find_table_option(source["plugin"])
-    if source["plugin"] == "sqlalchemy" and arguments.query:
+    if get_traits(source).has_foreign_driver and arguments.query:
         raise UsageError("--query does not work through SQLAlchemy; create a view, and name it with --table")
-    if source["plugin"] not in ("sql", "sqlalchemy") and (arguments.query or arguments.schema):
+    if not get_traits(source).is_sql and (arguments.query or arguments.schema):
         raise UsageError(f"{'--query' if arguments.query else '--schema'} needs an SQL database as the source")
-    if source["plugin"] == "excel" and (tables or not _takes_one_table(task["sink"], arguments)):
+    if get_traits(source).has_sheets and (tables or not _takes_one_table(task["sink"], arguments)):
         option = "sheet"
-    elif source["plugin"] == "excel":
+    elif get_traits(source).has_sheets:
         source["sheet"] = ""
-    elif source["plugin"] in addresses.LAKE_FORMATS and STREAM_PLACEHOLDER in source["path"]:
+    elif get_traits(source).is_lake and STREAM_PLACEHOLDER in source["path"]:
         option = "stream"
     if not option or arguments.query:
         if len(tables) > 1 or any(map(is_stream_pattern, tables)):
@@ -439,7 +444,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
         return tables[0]
-    if source["plugin"] == "sql":
+    if get_traits(source).has_dialect:
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
         source |= {"schema": schema} | ({} if schema == ALL_SCHEMAS else {"exclude": [f"{INTERNAL_PREFIX}*"]})
@@ -476,7 +481,7 @@ def _shorten_name(name: str, default_schema: str) -> str:
 def _takes_one_table(sink: Table, arguments: CopyArguments) -> bool:
     """Check whether the sink is a single file, standard output, or a table that `--sink-table` names."""
     is_file = arguments.sink == addresses.STANDARD_STREAM or bool(addresses.split_suffix(arguments.sink)[0])
-    is_single = bool(arguments.sink_table) or (sink["plugin"] in FILE_PLUGINS and is_file)
+    is_single = bool(arguments.sink_table) or (get_traits(sink).is_file and is_file)
     return is_single and STREAM_PLACEHOLDER not in arguments.sink + arguments.sink_table
 
 
@@ -497,10 +502,8 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     name = arguments.sink_table or table
     is_several = table == STREAM_PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
-    is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(
-        is_several or arguments.sink_table or address[-1] == "/"
-    )
-    if is_several and (STREAM_PLACEHOLDER not in name or (sink["plugin"] in FILE_PLUGINS and is_single)):
+    is_lake = get_traits(sink).is_lake and bool(is_several or arguments.sink_table or address[-1] == "/")
+    if is_several and (STREAM_PLACEHOLDER not in name or (get_traits(sink).is_file and is_single)):
         place = f"--sink-table {name}" if arguments.sink_table else "the sink"
         remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
         if STREAM_PLACEHOLDER not in address:
@@ -509,11 +512,11 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         schema, dot, rest = arguments.sink_table.partition(".")
         takes_schema = option == "table" and ("url" in sink or has_schemas(sink))
         sink |= {"schema": schema, option: rest} if dot and takes_schema else {option: name}
-    elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
+    elif is_lake or (get_traits(sink).is_file and not is_single):
         if STREAM_PLACEHOLDER not in address:
             folder = name if STREAM_PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
-    elif arguments.sink_table and sink["plugin"] != "redis":
+    elif arguments.sink_table and not get_traits(sink).has_hashes:
         raise UsageError("--sink-table needs a database or a folder as the sink")
 
 

@@ -20,6 +20,7 @@ from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
 from plugins.caller.source import MANIFEST, SentData, SentPart, locate_request
+from plugins.traits import get_traits
 from state.storage.durable import replace_file
 
 MAX_NAMED_TABLES = 20
@@ -178,7 +179,7 @@ class SendingCopier(_CallerCopier):
         source = self._registry.get_source(spec.source["plugin"])
         file = files.to_local_path(spec.source.get("path"))
         is_single = source.reads_tables or bool(file and file.suffix == ".parquet" and file.is_file())
-        is_declarative = all(table["plugin"] == "fields" for table in list_all_transforms(spec))
+        is_declarative = all(get_traits(table).edits_fields for table in list_all_transforms(spec))
         return source.declares_fields and is_single and is_declarative
 
     async def _send_parts(self) -> None:

@@ -29,7 +29,6 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
-from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import (
     OPERATIONAL_KEYS,
     CopyJob,
@@ -75,6 +74,7 @@ from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
 from plugins.registry import Registry
+from plugins.traits import TRAITS, get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.storage.durable import replace_file
@@ -233,7 +233,7 @@ class Copier:
         if job.receipt is None:
             return
         reloads = bool(job.task.spec.source.get("temporary_slot"))
-        replaces = reloads and job.task.spec.sink[0]["plugin"] not in FILE_PLUGINS  # a folder keeps its history
+        replaces = reloads and not get_traits(job.task.spec.sink[0]).is_file  # a folder keeps its history
         dropped = tuple(describe_sink(sink.table) for sink in self._list_sinks() if replaces and sink.keeps_rows)
         receipt = Receipt(
             folder=str(job.folder),
@@ -567,7 +567,7 @@ class Copier:
             lacks_cursor=starts_over and is_forgotten and not (self._options.full_refresh or self._options.reload),
             has_transforms=bool(hash_transforms(self._job.task.spec)),
             follows=self._follows,
-            keeps_history=self._follows and self._job.task.spec.sink[0]["plugin"] in FILE_PLUGINS,
+            keeps_history=self._follows and get_traits(self._job.task.spec.sink[0]).is_file,
         )
         losses = [loss for loss in list_losses(sinks, intent) if loss.effect not in self._confirmed]
         self._options.confirm(losses)
@@ -630,7 +630,7 @@ class Copier:
         has_begun = task.run is not None and task.run.records.read > 0
         # The inspection has connected to the source and to such sinks, so their addresses are right.
         sinks = [sink["plugin"] for sink in self._job.task.spec.sink]
-        is_inspected = all(plugin in FILE_PLUGINS or find_table_option(plugin) for plugin in sinks)
+        is_inspected = all(TRAITS[plugin].is_file or find_table_option(plugin) for plugin in sinks)
         fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
         if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
             fatal = (*fatal, READ_ONLY)
@@ -724,7 +724,7 @@ class Copier:
     def _note_new_paths(self) -> None:
         for sink in self._list_sinks():
             if path := files.to_local_path(sink.table.get("path")):
-                is_database = sink.table["plugin"] == "sql"
+                is_database = get_traits(sink.table).has_dialect
                 if is_database and not path.exists():
                     self._new_databases.add(path)
                 folder = path.parent if is_database or files.find_target(sink.table["path"]) else path
@@ -733,9 +733,7 @@ class Copier:
 
     async def _discard_staged_rows(self) -> None:
         """Drop the staging tables of a failed run, if possible. A new node does that, so no shard is still writing."""
-        tables = {
-            str(sink.table["table"]) for sink in self._list_sinks() if sink.table["plugin"] in ("sql", "sqlalchemy")
-        }
+        tables = {str(sink.table["table"]) for sink in self._list_sinks() if get_traits(sink.table).is_sql}
         for path in self._new_databases:
             files.remove_unused_database(path, tables)
         if tables:

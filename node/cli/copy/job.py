@@ -19,7 +19,7 @@ from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
-from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default_schema
+from node.cli.copy.arguments import DraftTask, Table, find_default_schema
 from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.receipts import DEFINING_KEYS, locate_receipt
@@ -48,6 +48,7 @@ from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 from plugins.tables.names import ALL_SCHEMAS
+from plugins.traits import get_traits
 
 OPERATIONAL_KEYS = ("steps", "limits", "retry")
 """The keys of a task that a later call may change without becoming another copy."""
@@ -300,7 +301,7 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     if path == addresses.STANDARD_STREAM:
         return path
     suffix, compression = addresses.split_suffix(path)
-    is_single = is_moved and section.get("plugin") in FILE_PLUGINS and suffix in addresses.SUFFIXES
+    is_single = is_moved and get_traits(section).is_file and suffix in addresses.SUFFIXES
     if "://" in path or STREAM_PLACEHOLDER in path.rpartition("/")[2] * is_single:
         if is_single and compression:
             raise UsageError(f"sink {path}: only a single local file can be compressed; remove {compression}")
@@ -331,7 +332,7 @@ def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool)
     """Let the sink write into the spool, which is printed when the run has succeeded."""
     if not continues:
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
-    elif sink["plugin"] == "jsonl":
+    elif get_traits(sink).is_streamable:
         sink["path"] = files.to_node_path(spool)
         table["expect"] = table.get("expect", {}) | {"consumed": True}
     else:
@@ -404,7 +405,9 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     route = (tunnel or "") + address.partition("socket=")[2] + str(store.get("endpoint") or store.get("account") or "")
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
-    schema = table.get("schema") or (find_default_schema(table) if table["plugin"] == "sql" else table.get("database"))
+    # The stored places of the sink `sqlite`, which belongs to no system, have no schema.
+    has_default = get_traits(table).has_dialect and find_table_option(table["plugin"])
+    schema = table.get("schema") or (find_default_schema(table) if has_default else table.get("database"))
     if schema == ALL_SCHEMAS:  # its tables have the same names there
         schema = find_default_schema(table)
     return address, route, str(schema or "")

@@ -5,7 +5,6 @@ import sys
 import time
 
 from collect_node.schema.tasks import Task
-from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.copier import Copier
 from node.cli.copy.follower import StatusDisplay
 from node.cli.copy.messages import CopyFailed
@@ -13,7 +12,7 @@ from node.cli.copy.report import ProgressBars
 from node.core.scheduling.retries import is_outage
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectJob
-from node.spec.addresses import LAKE_FORMATS
+from plugins.traits import TRAITS
 
 POLL_SECONDS = 1.0
 """The time between two questions to the source."""
@@ -109,7 +108,8 @@ class Repeater(Copier):
         if any(table.error for table in self.result.tables):
             return FAILURE_SECONDS
         sinks = {sink["plugin"] for sink in self._job.task.spec.sink}
-        return FILE_SECONDS if sinks & {*FILE_PLUGINS, *LAKE_FORMATS} and not self._job.spool else POLL_SECONDS
+        writes_files = any(TRAITS[name].is_file or TRAITS[name].is_lake for name in sinks)
+        return FILE_SECONDS if writes_files and not self._job.spool else POLL_SECONDS
 
     def _print_problems(self, display: RepeatDisplay) -> None:
         """Print each warning and each error of a stream once. The summary keeps only the latest warnings."""

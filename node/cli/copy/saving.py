@@ -10,7 +10,7 @@ from pathlib import Path
 
 from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
-from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, to_task_name
+from node.cli.copy.arguments import DraftTask, to_task_name
 from node.cli.copy.receipts import Receipt
 from node.cli.failures import UsageError
 from node.cli.hosts import find_host, list_private_addresses
@@ -19,6 +19,7 @@ from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
+from plugins.traits import get_traits
 
 CONNECTION_HINT = (
     "A connection needs no restart and no separate secret: run `collect connections add NAME URL`, and repeat this "
@@ -33,7 +34,7 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
         table = draft.table[role]
         if "://" in table.get("path", "://"):
             continue
-        if role == "sink" and table["plugin"] in FILE_PLUGINS and addresses.split_suffix(table["path"])[1]:
+        if role == "sink" and get_traits(table).is_file and addresses.split_suffix(table["path"])[1]:
             raise UsageError(f"--save: a node cannot write the compressed file {table['path']}; choose another sink")
         path = Path(os.path.abspath(os.path.expanduser(table["path"])))  # noqa: PTH100, PTH111 -- links keep their names
         if path.is_relative_to(Path.cwd()):

@@ -14,6 +14,7 @@ from node.execution.workers.spawning import start_spare_worker, stop_spare_worke
 from node.spec.addresses import get_scheme
 from node.tuning import claim_fork, freeze_loaded_objects
 from plugins.registry import Registry
+from plugins.traits import get_traits
 
 MAX_FORKED_WORKERS = 4
 """The default number of shards. Each fork takes a few milliseconds, also if its worker is never used."""
@@ -46,9 +47,7 @@ def _list_modules(job: CopyJob) -> list[str]:
     modules = ["asyncpg"] if any(is_postgresql) else []
     if spec.transform or not all(is_postgresql):
         modules.append("collect_node.plugin.arrow")
-    if any(sink["plugin"] == "parquet" for sink in spec.sink):
-        modules.append("plugins.files.formats.parquet_tables")
-    return modules
+    return modules + [module for sink in spec.sink for module in get_traits(sink).slow_imports]
 
 
 def _fork_workers(count: int, modules: list[str]) -> None:

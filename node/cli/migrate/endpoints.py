@@ -26,6 +26,7 @@ from plugins.sql.database import Database
 from plugins.structure.inventory import choose_schema
 from plugins.structure.planning import explain_unsupported_pair
 from plugins.tables.names import INTERNAL_PREFIX
+from plugins.traits import get_traits
 
 STATEMENT_SECONDS = 86_400
 """The longest timeout that a connection can have. Building one index of a large table may take hours."""
@@ -55,7 +56,7 @@ def _name_system(url: str) -> str:
         return _SYSTEMS[scheme]
     with contextlib.suppress(addresses.InvalidAddress, ValueError):
         table = addresses.build_source(url, detect_database_format(url))
-        if table["plugin"] == "sql" and "path" in table:
+        if get_traits(table).has_dialect and "path" in table:
             return SqlOptions(path=table["path"], engine=table.get("engine", "")).dialect.schemes[0]
     return ""
 

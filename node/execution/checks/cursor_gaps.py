@@ -19,6 +19,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import ListsColumns, ReadsOffsets
+from plugins.traits import get_traits
 
 COLUMNS_KEY = "\ncolumns"
 """In the source state, beside the keys of the source."""
@@ -73,7 +74,7 @@ def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
     """A mask or a schema policy may leave new columns out. They then report that themselves."""
-    has_policy = plugins.binder.hides or any(step["plugin"] == "schema" for step in plugins.facts.spec.transform)
+    has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.facts.spec.transform)
     return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
 
 

@@ -55,6 +55,7 @@ from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.options.decoding import decode_options
 from plugins.tables.names import ALL_SCHEMAS
+from plugins.traits import TRAITS, get_traits
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
@@ -193,7 +194,9 @@ class JobPlugins:
         if self.facts.writes_to_buffer:
             return cast("Sink", load_extension("buffer:sink")(self))
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
-        if table["plugin"] == "sql" and (self.facts.source == "sql" or self.facts.captures_changes):
+        if TRAITS[table["plugin"]].has_dialect and (
+            TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
+        ):
             await self._refuse_own_tables(table)
         if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
             table = locate_change_sink(self.facts.spec, table, self.facts.registry)
@@ -387,9 +390,9 @@ class JobPlugins:
             return replace(host, functions=self.process_host.functions), False
         if connection is None:
             return host, True
-        if connection.info.url.startswith(("duckdb:", "sqlite:")) and table["plugin"] == "sql":  # it has no other path
-            return replace(host, roots=self.process_host.roots), True
-        return host, not (connection.info.plugin == table["plugin"] == "sqlalchemy")
+        if connection.info.url.startswith(("duckdb:", "sqlite:")) and get_traits(table).has_dialect:
+            return replace(host, roots=self.process_host.roots), True  # it has no other path
+        return host, not (connection.info.plugin == table["plugin"] and get_traits(table).has_foreign_driver)
 
     def _build_context(
         self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget

@@ -20,6 +20,7 @@ from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table, choose_probe_role
 from plugins.capabilities import require_capability
 from plugins.reading.row_security import HIDDEN_ROWS
+from plugins.traits import TRAITS
 
 if TYPE_CHECKING:
     from plugins.sql.reading.source import SqlSource
@@ -60,17 +61,18 @@ def get_probed_table(spec: TaskSpec) -> PluginTable:
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     """Run a job of `build_probe_job`. Raises what the plugins raise."""
     facts = plugins.facts
+    traits = TRAITS[facts.source]
     lists = facts.job.key.shard == LIST
     if lists and facts.spec.sink:
         raise Permanent("cannot list its streams, because its system has no source", code="options")
-    if lists and facts.source in ("http", "rabbitmq"):
+    if lists and (traits.is_api or traits.needs_queue):
         raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
     async with limit_probe():
         if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
-        if facts.source == "http":
+        if traits.is_api:
             return ConnectionTest(note=await _request_base_url(plugins.prepare_source()[1]))
-        if facts.source == "lines":
+        if traits.is_file:
             listing = ConnectionTest(streams=await _list_objects(plugins.prepare_source()[1]))
         else:
             listing, _ = await list_streams(plugins, in_detail=lists)
@@ -119,25 +121,25 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
 
 async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[ConnectionTest, dict[str, Stream]]:
     """Describe the streams of the source. Also returns them by name, as the source has discovered them."""
-    plugin = plugins.facts.source
+    traits = TRAITS[plugins.facts.source]
     async with contextlib.AsyncExitStack() as stack:
         source = await plugins.create_source()
         stack.push_async_callback(source.shutdown)
         try:
             discovered = await source.discover()
         except Permanent as error:
-            if plugin != "rabbitmq" or source.options.queue not in str(error):
+            if not traits.needs_queue or source.options.queue not in str(error):
                 raise
             return ConnectionTest(), {}  # the server has let us look for the queue
         listing = ConnectionTest(streams=[*map(_describe_stream, discovered)])
         if not source.discovers:  # the default has not connected
             await source.check_connection()
-        if in_detail and plugin == "sql":
+        if in_detail and traits.has_dialect:
             await _add_sql_details(listing, cast("SqlSource", source))
-        elif plugin == "sql":
+        elif traits.has_dialect:
             with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
                 listing.read_only = await cast("SqlSource", source).explain_read_only()
-        elif in_detail and plugin == "mongodb" and listing.streams:
+        elif in_detail and traits.discovers_views and listing.streams:
             collections = set(await source.list_streams())
             for stream in listing.streams:
                 stream.skipped = "" if stream.name in collections else "it is a view"

@@ -31,6 +31,7 @@ from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.streams import has_placeholder, makes_subfolders
 from plugins.registry import Registry
+from plugins.traits import get_traits
 from sharding.ownership import NO_TOKEN
 from state.commands import ReplaceSpec
 from state.entries import RunFacts, TaskFacts
@@ -174,7 +175,7 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
     if any(_occurs_in_definition(spec, erasure) for spec in specs):
         yield IN_DEFINITION
     current = {_describe_sink(table) for table in task.effective.spec.sink}
-    known = {_describe_sink(table) for spec in specs for table in spec.sink if table["plugin"] != "discard"}
+    known = {_describe_sink(table) for spec in specs for table in spec.sink if not get_traits(table).is_synthetic}
     has_run = task.facts.runs or task.id.group_index in task.group.done
     if has_run and (former := sorted(known - current)):
         yield f"former sinks were not searched ({', '.join(former)}); delete the records there yourself"

@@ -38,6 +38,7 @@ from node.services.retention.erasure import (
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from node.services.retention.support import ERASE_REMEDY, TaskSupport, explain_unerasable, list_unerasable_sinks
 from node.spec.companions import is_companion, parse_companion_name
+from plugins.traits import get_traits
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete
@@ -274,7 +275,7 @@ class Sweeper:
                 erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._erase_letters(reader, erasure, _compute_cutoff(rule.dead_letters), result)
                 sinks = [] if is_companion(reader.effective.spec) else reader.effective.spec.sink
-                if erasure.field and any(sink["plugin"] != "discard" for sink in sinks):
+                if erasure.field and any(not get_traits(sink).is_synthetic for sink in sinks):
                     await self._erase_records(reader, erasure, result)
                 if erasure.values:
                     self._report_remains(reader, erasure, result)

@@ -18,6 +18,7 @@ from node.spec.streams import list_all_transforms
 from plugins.capabilities import RunsSql
 from plugins.options.decoding import decode_options
 from plugins.registry import Registry
+from plugins.traits import get_traits
 
 _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
 
@@ -47,7 +48,7 @@ class TaskRoots:
             f"the dot in the sink's table {sink['table']!r} is part of the table's name; to choose a schema, set the "
             "option schema, and remove it from table"
             for sink in spec.sink
-            if sink["plugin"] == "sql" and "." in str(sink.get("table")) and not sink.get("schema")
+            if get_traits(sink).has_dialect and "." in str(sink.get("table")) and not sink.get("schema")
         ]
         messages += [
             f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "

@@ -26,6 +26,7 @@ from node.spec.model import DEFAULT_ROOT
 from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
 from plugins.registry import Registry
+from plugins.traits import get_traits
 from sharding.ids import TaskId
 from state import merge
 from state.facts import make_publish_key, split_shard_key
@@ -263,7 +264,7 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
                 kinds.add("folders into which a run is writing now")
         elif registry.locate_output(sink):
             kinds.add(f"{sink['plugin']} sinks in {sink['path'].partition('://')[0].upper()}")
-        elif sink["plugin"] != "discard":
+        elif not get_traits(sink).is_synthetic:
             kinds.add(f"{sink['plugin']} sinks")
     return kinds
 

@@ -15,6 +15,7 @@ from node.spec import streams
 from node.spec.effective import keeps_rows
 from plugins.encoding.batches import append_constant, select_by_text
 from plugins.registry import PluginRegistry
+from plugins.traits import get_traits
 
 _SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
 _CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
@@ -177,7 +178,7 @@ class SiteRules:
         """Apply each `schema` transform that lists its fields again: the site may have left it out."""
         tables = [*self._spec.transform, *streams.merge_stream_rules(self._spec, stream).transform]
         for index, table in enumerate(tables):
-            is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
+            is_policy = get_traits(table).limits_fields and table.get("fields") and table["new_fields"] != "evolve"
             if is_policy and table.get("stream", "").casefold() in ("", stream.casefold()):  # it may be the same table
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
                 given = names - {SOURCE_SITE} if streams.may_have_field(SITE, table["fields"], later) else names

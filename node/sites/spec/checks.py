@@ -15,10 +15,10 @@ from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.streams import get_stream_label, list_all_transforms, list_stream_filters
 from node.systems import load_systems
+from plugins.traits import get_traits
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")
-_QUEUE_OPTIONS = {"redis": ("list", "stream"), "rabbitmq": ("routing_key",)}
 _UNSUPPORTED = {
     "steps": "run them in a task with a schedule that reads the sink",
     "after": "use a schedule instead",
@@ -48,7 +48,7 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
             problems.add(f"/{key}", "cannot be used with 'sites'", remedy=remedy)
     if spec.on_partition == "pause":
         problems.add("/on_partition", "cannot be used with 'sites', which collect without a link", remedy="remove it")
-    policies = [table for table in list_all_transforms(spec) if table.get("plugin") == "schema"]
+    policies = [table for table in list_all_transforms(spec) if get_traits(table).limits_fields]
     if any(table.get("new_fields") != "evolve" and not table.get("fields") for table in policies):
         message = "with 'sites', the transform schema needs `fields`, or a stolen site could add columns anyway"
         problems.add("/transform", message, remedy='list them, such as fields = ["id", "total"]')
@@ -96,7 +96,7 @@ def _list_queue_names(table: PluginTable) -> dict[str, str]:
     if system is not None and system.path_names_table:
         url = str(table.get("url") or table.get("connection_url"))
         return {system.table_option: str(table.get(system.table_option) or find_url_table(url))}
-    options = () if table.get("exchange") else _QUEUE_OPTIONS.get(table["plugin"], ())
+    options = () if table.get("exchange") else get_traits(table).queue_options
     return {option: str(table[option]) for option in options if table.get(option)}
 
 

@@ -25,6 +25,7 @@ from node.spec.problems import InvalidSpec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
 from plugins.options.decoding import decode_options
 from plugins.registry import Registry
+from plugins.traits import get_traits
 
 _ASSIGNABLE_KEYS = frozenset({
     "source", "mode", "priority", "schedule", "timezone", "spread", "overlap", "catch_up", "incremental", "range",
@@ -104,7 +105,7 @@ def _check_source(
     """Check what the options of the source mean, now that they are known to be valid."""
     source = spec.source
     plugin = registry.get_source(spec.source["plugin"])
-    if source["plugin"] == "crawl" and source.get("download"):
+    if get_traits(source).saves_downloads and source.get("download"):
         yield ProblemItem(pointer="/source/download", message="the files of a site are read-only", remedy="remove it")
     if "connection" not in source:
         options = decode_options(plugin.Options, extract_options(source))
@@ -113,11 +114,11 @@ def _check_source(
         for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
             remedy = f"declare [roots.{root}] in its node.toml"
             yield ProblemItem(pointer="/source/path", message=f"the site has no root {root!r}", remedy=remedy)
-        is_local = roots or get_program_name(source) or source["plugin"] == "bench"
+        is_local = roots or get_program_name(source) or get_traits(source).is_synthetic
         if not (is_local or policy.networks):
             remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
             yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)
-    elif (url := source["connection_url"]).startswith(("duckdb:", "sqlite:")) and source["plugin"] != "sql":
+    elif (url := source["connection_url"]).startswith(("duckdb:", "sqlite:")) and not get_traits(source).has_dialect:
         yield ProblemItem(pointer="/source/plugin", message="cannot read this connection", allowed=["sql"])
     elif url.startswith(("http://", "https://")):
         methods = {request.get("method", "GET") for request in list_requests(source)}

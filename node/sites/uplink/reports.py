@@ -19,14 +19,13 @@ from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEn
 from node.execution.checks import rewinds
 from node.spec.units import format_duration
 from plugins.changes.stops import DELIVERY_CODE, MASK_KEY_CODE, UNMASKED_CODE
+from plugins.traits import TRAITS, get_traits
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
     "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout",
     "tls", "unreachable", "expired", "role", "secret-command",
 })  # fmt: skip
-_LOG_SOURCES = ("postgresql-changes", "mysql-changes")
-"""Their errors with the code "server" list the settings that the server lacks."""
 _SCHEMA_CODES = frozenset({"column", "key", "schema", UNMASKED_CODE})
 """In the change stream of an SQL database, these errors have only the names of tables and columns."""
 _DATABASE_PHRASES = re.compile(
@@ -63,7 +62,7 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
     `place`: where its text is, if the task does not show it. `table`: the table that it has stopped.
     """
     spec = msgspec.json.encode(task.spec).decode()
-    if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
+    if code in _SETUP_CODES or (code == "server" and get_traits(task.spec["source"]).has_safe_errors):
         if code == "source-missing" and task.spec["source"].get("query"):
             known = f"{spec} {task.spec['source']['query']}".lower()
             text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
@@ -98,7 +97,7 @@ def _describe_stopped_tables(task: Task) -> Iterator[str]:
 def _redact_stop(task: Task, table: ChangeTable) -> str:
     """Return the cause and the remedy. The jobs of a site word their remedies for the main mesh."""
     reason = table.reason or ""
-    if not table.code or (table.code in _SCHEMA_CODES and task.spec["source"]["plugin"] in _LOG_SOURCES):
+    if not table.code or (table.code in _SCHEMA_CODES and get_traits(task.spec["source"]).has_safe_errors):
         return reason
     return redact_error(task, table.code, reason, table.fault, place=_format_command("show", task), table=table.name)
 
@@ -185,6 +184,6 @@ def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, 
         left = retention - (changes.lag_s or 0)
         when = f"may expire in about {format_duration(left)}" if left > 0 else "may have expired"
         return f"the log of the source covers {format_duration(retention)}, so the oldest uncollected changes {when}"
-    if source.captures_changes or plugin == "redis-stream":
+    if source.captures_changes or TRAITS[plugin].may_be_trimmed:
         return "the log of the source may expire or be trimmed before its changes are collected"
     return "" if source.replayable else "the queue of the source is growing"

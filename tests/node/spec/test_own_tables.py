@@ -5,7 +5,11 @@ from typing import Any
 import pytest
 
 from collect_node.schema.connections import ConnectionInfo
+from node.spec.check import SpecChecker
 from node.spec.own_tables import list_namesakes, writes_into_source
+from node.spec.problems import InvalidSpec
+from plugins.registry import Registry
+from tests.node.fake_plugins import make_spec_context
 
 POSTGRESQL = {"url": "postgresql://reader@localhost/shop", "schema": "public"}
 MYSQL = {"url": "mysql://reader@db/shop", "table": "orders"}
@@ -53,3 +57,11 @@ def test_addresses_are_compared(source: dict[str, Any], sink: dict[str, Any], *,
 )
 def test_subqueries_count_if_they_give_the_rows(query: str, *, reads_sink: bool) -> None:
     assert bool(list_namesakes({"query": query}, {"table": "t"})) is reads_sink
+
+
+@pytest.mark.parametrize("sink", ["sql", "sqlite"])
+def test_the_sql_sink_spares_its_source_under_each_of_its_names(sink: str) -> None:
+    checker = SpecChecker(Registry.from_entry_points(), make_spec_context())
+    with pytest.raises(InvalidSpec) as refused:
+        checker.check_task_object({"source": {"plugin": "sql", **FILE}, "sink": {"plugin": sink, **FILE}})
+    assert any("would write into the tables" in item.message for item in refused.value.items)
