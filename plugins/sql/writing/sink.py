@@ -278,8 +278,8 @@ class SqlSink(
         return stored
 
     async def write(self, batch: Batch) -> None:
-        if batch.change is not None and not (batch.records or batch.schema.fields):  # a checkpoint
-            return
+        if batch.change is not None and not (batch.records or batch.schema.fields or batch.change.action):
+            return  # a checkpoint
         name = self._name_table(batch)
         if self.context.scope:
             check_scope_batch(self.context.scope, batch)
