@@ -5,6 +5,7 @@ belongs to the next run. If this run took it, the cursor would pass rows that we
 table that the run had already read.
 """
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -50,7 +51,7 @@ async def find_native_maxima(db: Database, cursors: Sequence[tuple[Relation, Col
         selects.append(f"(SELECT {column.select} FROM {relation.source} WHERE {usable.text} ORDER BY {order} LIMIT 1)")  # noqa: S608 -- quoted
         values += usable.values
     async with db.transaction(read_only=True):
-        [row] = await db.fetch_rows(f"SELECT {', '.join(selects)}", *values)
+        [row] = (await db.fetch_page(f"SELECT {', '.join(selects)}", values, (), sys.maxsize)).rows
     return [_decode_maximum(*cursor, value, max_time) for cursor, value in zip(cursors, row, strict=True)]
 
 
