@@ -233,7 +233,9 @@ class Routes:
     def copy_to_parquet(self) -> Commands:
         def is_equal() -> bool:
             queries = (f"FROM '{self._lab.folder}/out/lake/{name}/*.parquet' ORDER BY id" for name in self._names)
-            return [row for query in queries for row in duckdb.sql(query).fetchall()] == self._read_rows(self._database)
+            return [row for query in queries for row in duckdb.execute(query).fetchall()] == self._read_rows(
+                self._database
+            )
 
         options = "FORMAT parquet, COMPRESSION zstd, PER_THREAD_OUTPUT"
         statements = "".join(f"COPY source.{name} TO 'out/lake/{name}' ({options});" for name in self._names)
