@@ -158,7 +158,7 @@ class SmallTableReader:
             relation = replace(relation, primary_key=())
         since = context.request.since
         table = _Table(
-            relation, context, since and IncrementalPlanner(self.plugin, self.db, context.request, since, {})
+            relation, context, IncrementalPlanner(self.plugin, self.db, context.request, since, {}) if since else None
         )
         probed = await (table.planner.probe_fields(relation) if table.planner else probe_fields(self.db, relation))
         typed = context.accepts_columns
