@@ -286,7 +286,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
         relations = await self._describe_relations(request.stream)
         combined = self._combines_tables(request)
         db = await self._ensure_connected()
-        planner = request.since and IncrementalPlanner(self.context, db, request, request.since, self.source_state)
+        since = request.since
+        planner = IncrementalPlanner(self.context, db, request, since, self.source_state) if since else None
         if combined:
             _check_multi_table_request(relations, request)
         elif planner:
@@ -299,7 +300,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
             for column in table.columns.values()
         ]
         relations = [await self._choose_values(table, self.schema) for table in relations]
-        bound = planner and await self._find_upper_bound(relations, planner)
+        bound = await self._find_upper_bound(relations, planner) if planner else None
         plans: list[ShardPlan] = []
         for table in relations:
             irregular = await has_irregular_key(db, table)
