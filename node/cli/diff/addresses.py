@@ -155,14 +155,11 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
 
 async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     """Decide the keys and the destinations of the streams as a copy does."""
-    source = await plugins.create_source()
-    try:
+    async with plugins.open_source() as source:
         if collects_several_streams(plugins.facts, source):
             plans = await RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)}).choose_streams(
                 source
             )
         else:
             plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream])]
-    finally:
-        await source.shutdown()
     return {plan.name: StreamState(plan, published="copy") for plan in plans if not plan.status}

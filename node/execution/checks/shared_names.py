@@ -6,13 +6,13 @@ A name for several tables must match in at least one. The mesh remembers the mat
 import contextlib
 from collections.abc import AsyncGenerator, Sequence
 
-import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, FollowsLog, Permanent, Schema, ShardPlan, Source
 from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.spec import PluginTable
 from node.execution.host.binding import SINK, FieldUse, explain_missing_field, has_match, suggest_name
+from node.execution.host.facts import list_table_transforms
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import ShardTransforms, check_batch_type
@@ -51,8 +51,7 @@ class _NameSearch:
 
     async def _open_source(self) -> Source:
         if self._source is None:
-            self._source = await self._plugins.create_source()
-            self.stack.push_async_callback(self._source.shutdown)
+            self._source = await self.stack.enter_async_context(self._plugins.open_source())
         return self._source
 
     async def list_tables(self) -> list[str]:
@@ -65,7 +64,7 @@ class _NameSearch:
         return self._tables
 
     def _build_change_context(self) -> ChangeContext:
-        source = self._facts.registry.get_source(self._facts.source)
+        source = self._facts.source_class
         return replace(self._plugins.build_collect_context(source, None).changes, refuses_tables=False)
 
     def has_bound_all(self) -> bool:
@@ -79,8 +78,7 @@ class _NameSearch:
     async def bind_excluded_tables(self) -> None:
         """A misspelt name in `exclude` would copy its table. A table that has matched once may disappear."""
         binder = self._binder
-        source = self._facts.registry.get_source(self._facts.source)
-        _, excluded = streams.list_stream_filters(binder.spec.source, source)
+        _, excluded = streams.list_stream_filters(binder.spec.source, self._facts.source_class)
         unbound = [name for name in excluded if not (streams.is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
         if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
             return
@@ -94,7 +92,7 @@ class _NameSearch:
     async def bind_followed_patterns(self) -> None:
         """A misspelt pattern would leave its tables out of a change stream. Other sources check it when they plan."""
         binder = self._binder
-        source = self._facts.registry.get_source(self._facts.source)
+        source = self._facts.source_class
         if not source.captures_changes:
             return
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
@@ -171,9 +169,9 @@ class _NameSearch:
         if sample is None:
             return {}
         spec = self._binder.spec
-        steps = [*spec.transform, *streams.merge_stream_rules(spec, table).transform]
-        job = replace(self._facts.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
-        transforms = ShardTransforms(self._plugins.derive_plugins(job))
+        transforms = ShardTransforms(
+            self._plugins.derive_for_spec(replace(spec, transform=list_table_transforms(spec, table)))
+        )
         await transforms.open()
         *received, result = await transforms.list_step_fields(sample)
         return {**dict(enumerate(received)), SINK: result}
@@ -222,8 +220,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
     binder = plugins.binder
     if not (binder.is_needed and schema.fields):
         return
-    label = streams.get_stream_label(plugins.facts.spec.source, plugins.facts.registry.get_source(plugins.facts.source))
-    stream = plugins.facts.stream_name or label
+    stream = plugins.facts.stream_name or plugins.facts.stream_label
     missing = {use: set[str]() for use in binder.list_sampled_uses(stream, schema)}
     if not missing:
         return
@@ -251,10 +248,7 @@ async def _iter_samples(
     """Yield the schema alone, and then the first records of some shards."""
     yield Batch(stream, [], None, None, schema=schema)
     request = replace(plugins.build_request(), schema=schema)
-    source = await plugins.create_source()
-    try:
+    async with plugins.open_source() as source:
         for shard in shards[:: 1 + len(shards) // MAX_SAMPLED_SHARDS]:
             if batch := await _read_first_batch(source, request, shard):
                 yield batch
-    finally:
-        await source.shutdown()

@@ -1,22 +1,32 @@
 """What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits
+from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
 from collect_node.plugin.context import SITE
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.spec.effective import deletes_rows
 from node.spec.masks import hides_values
-from node.spec.streams import has_placeholder, list_all_transforms, merge_stream_rules, narrow_spec, trace_cursor_field
+from node.spec.streams import (
+    bind_transform,
+    get_stream_label,
+    has_placeholder,
+    list_all_transforms,
+    merge_stream_rules,
+    narrow_spec,
+    trace_cursor_field,
+)
 from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
@@ -42,7 +52,7 @@ class BufferFacts:
     mask_keys: dict[tuple[str, str], UsedKey] = field(default_factory=dict)
 
 
-class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
+class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The facts of one job, which do not change while it runs."""
 
     job: Job
@@ -60,6 +70,20 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
     captures_changes: bool
     writes_to_buffer: bool
     """Whether the main mesh has assigned the task to this site."""
+
+    @functools.cached_property
+    def source_class(self) -> type[Source]:
+        """It is imported only when it is needed, because some jobs use only a sink."""
+        return self.registry.get_source(self.source)
+
+    @property
+    def stream_label(self) -> str:
+        return get_stream_label(self.spec.source, self.source_class)
+
+    def bind_transforms(self, table: str | None = None) -> list[tuple[type[Transform], Any]]:
+        """Return the class and the options of each transform. `table`: add those that `[streams]` has for it."""
+        steps = self.spec.transform if table is None else list_table_transforms(self.spec, table)
+        return [bind_transform(self.registry, step) for step in steps]
 
     @property
     def needs_encryption(self) -> bool:
@@ -84,24 +108,19 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def follows_log(self) -> bool:
         """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
-        return self.spec.mode == "incremental" and self.registry.get_source(self.source).captures_changes
+        return self.spec.mode == "incremental" and self.source_class.captures_changes
 
     @property
     def replayable(self) -> bool:
         """Whether the source can be read again from an earlier position."""
-        return bool(self.job.letters) or self.registry.get_source(self.source).replayable
-
-    @property
-    def deterministic(self) -> bool:
-        """Whether the source yields the same batches when it is read again."""
-        return self.registry.get_source(self.source).deterministic
+        return bool(self.job.letters) or self.source_class.replayable
 
     @property
     def needs_rate_limit(self) -> bool:
         """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
         if not self.job.rate or self.job.letters:
             return False
-        return not self.registry.get_source(self.source).limits_own_rate
+        return not self.source_class.limits_own_rate
 
     @property
     def can_discard_run(self) -> bool:
@@ -123,7 +142,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def keeps_state(self) -> bool:
         """Whether a run depends on what earlier runs have collected."""
-        return self.task_spec.mode != "full" or self.registry.get_source(self.source).compares_runs
+        return self.task_spec.mode != "full" or self.source_class.compares_runs
 
     @property
     def byte_quota(self) -> int | None:
@@ -203,7 +222,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True):
             resume=self.checkpoints.encrypt(job.resume),
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
-            reports_deletes=self.registry.get_source(self.source).compares_runs,
+            reports_deletes=self.source_class.compares_runs,
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
             version_field=self.trace_cursor_field() if job.letters else "",
             changes=self.captures_changes,
@@ -255,6 +274,10 @@ def read_job_facts(job: Job, registry: PluginRegistry) -> JobFacts:
         captures_changes=captures_changes,
         writes_to_buffer=BUFFER_SINK in [table["plugin"] for table in spec.sink],
     )
+
+
+def list_table_transforms(spec: TaskSpec, table: str) -> list[PluginTable]:
+    return [*spec.transform, *merge_stream_rules(spec, table).transform]
 
 
 def decode_job_spec(spec: bytes) -> TaskSpec:

@@ -1,10 +1,11 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -30,6 +31,7 @@ from collect_node.plugin.changes import ChangeContext, TableState
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, SITE, Budget, Scope
 from collect_node.plugin.data import SinkContent
 from collect_node.schema.access import TenantPolicy
+from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import CONCURRENCY_HINT, Job, JobKey
 from node.execution.host.binding import NameBinder
@@ -59,6 +61,7 @@ from plugins.traits import TRAITS, get_traits
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
+_EndT = TypeVar("_EndT", bound=Source | Sink)
 _UNLIMITED = Unlimited()
 _PLANNED = ("plan", "shard")
 _NO_CHANGES = ChangeContext()
@@ -71,6 +74,15 @@ MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
 COLUMNAR_BATCH = (32_768, 4 << 20)
 """Records and bytes of a batch of columns. Smaller ones cost more for each row, larger ones only memory."""
+
+
+@asynccontextmanager
+async def _open_plugin(creation: Awaitable[_EndT]) -> AsyncIterator[_EndT]:
+    plugin = await creation
+    try:
+        yield plugin
+    finally:
+        await plugin.shutdown()
 
 
 async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
@@ -119,6 +131,9 @@ class JobPlugins:
                 plugins.buffer_facts = self.buffer_facts
         return plugins
 
+    def derive_for_spec(self, spec: TaskSpec) -> "JobPlugins":
+        return self.derive_plugins(msgspec.structs.replace(self.facts.job, spec=msgspec.json.encode(spec)))
+
     @property
     def binder(self) -> NameBinder:
         """Binds the names of the task. A job shares it with the plugins that are derived from it."""
@@ -138,6 +153,14 @@ class JobPlugins:
         """See `NameBinder.list_hidden_fields`."""
         return self.binder.list_hidden_fields(self.facts.stream_name or stream, passed, record)
 
+    def open_source(self) -> AbstractAsyncContextManager[Source]:
+        """Create the source for a block, and shut it down afterwards."""
+        return _open_plugin(self.create_source())
+
+    def open_sink(self, index: int) -> AbstractAsyncContextManager[Sink]:
+        """Create a sink for a block, and shut it down afterwards."""
+        return _open_plugin(self.create_sink(index))
+
     async def create_source(self) -> Source:
         if self.facts.job.letters:
             return ReplaySource(
@@ -154,7 +177,7 @@ class JobPlugins:
 
     def prepare_source(self) -> tuple[type[Source], PluginContext]:
         """Return the class of the source, and the context to initialize it with."""
-        plugin_class = self.facts.registry.get_source(self.facts.source)
+        plugin_class = self.facts.source_class
         context = self._build_context(plugin_class, self.facts.spec.source, _RESERVED_KEYS, self.budget)
         limits = self.facts.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
@@ -209,11 +232,8 @@ class JobPlugins:
 
     async def read_sink_content(self, index: int) -> SinkContent:
         """Describe what a destination holds, without changing it."""
-        sink = await self.create_sink(index)
-        try:
+        async with self.open_sink(index) as sink:
             return await sink.read_content(self.facts.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
-        finally:
-            await sink.shutdown()
 
     async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
         """A connection may have changed since the task was checked."""
@@ -342,7 +362,7 @@ class JobPlugins:
         records, size = _choose_batch_size(self.facts, source, columnar=typed and source.columnar and not runs_code)
         request = self.build_request()
         if request.schema.fields and self.facts.spec.transform:
-            steps = [bind_transform(self.facts.registry, table) for table in self.facts.spec.transform]
+            steps = self.facts.bind_transforms()
             request = msgspec.structs.replace(request, schema=protect_verbatim_fields(request.schema, steps))
         return CollectContext(
             request=request,

@@ -37,8 +37,7 @@ class BacklogJob(JobCall[dict[str, int]]):
 
 async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, int]:
     """Raises the errors of the source. One of several streams that cannot be read counts as 1, so a run reports it."""
-    source = await plugins.create_source()
-    try:
+    async with plugins.open_source() as source:
         log = require_capability(source, ReadsOffsets)
         names = [""]
         if collects_several_streams(plugins.facts, source):
@@ -46,8 +45,6 @@ async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, in
             names = [name for name in admitted if not merge_stream_rules(plugins.facts.spec, name).skip]
         questions = (log.measure_backlog(name, call.states.get(name, {})) for name in names)
         answers = await asyncio.gather(*questions, return_exceptions=True)
-    finally:
-        await source.shutdown()
     counts = {}
     for name, answer in zip(names, answers, strict=True):
         if name and isinstance(answer, Permanent):

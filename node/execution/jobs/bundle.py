@@ -49,7 +49,7 @@ def can_skip_pipeline(plugins: JobPlugins) -> bool:
     message is not ordinary.
     """
     facts = plugins.facts
-    source = facts.registry.get_source(facts.source)
+    source = facts.source_class
     is_simple = len(facts.spec.sink) == 1 and source.replayable and not source.acknowledges
     return is_simple and {*list_stages(plugins)} <= {QuotaStage, ErrorDocumentStage}
 
@@ -85,7 +85,7 @@ class BundleRun:
         self.current: JobKey | None = None
         self.control = JobControl()
         self.plugins = plugins = JobPlugins(bundle.first, host)
-        self._source_class = host.registry.get_source(plugins.facts.source)
+        self._source_class = plugins.facts.source_class
         self._shape = SpecShape(bundle.first.spec, self._source_class)
         self._sink_class, self._sink_setup = plugins.prepare_sink(0)
         self._source_setup = plugins.prepare_source()[1]
@@ -153,7 +153,7 @@ class BundleRun:
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
             step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
-            return self._build_final_report(key, **build_failure_fields(error, step, self.plugins, self._host))
+            return self._build_final_report(key, **build_failure_fields(error, step, self.plugins))
         if control.stop_reason is not None:
             return self._build_final_report(key, state="done")
         self._done[records, self._committed.bytes].append(key)

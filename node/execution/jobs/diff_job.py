@@ -128,7 +128,7 @@ class DiffJob:
         subject = Subject(self._plugins)
         await subject.refresh()
         plugins = subject.build_plugins()
-        if reason := explain_incomparable(plugins.facts.registry.get_source(plugins.facts.source)):
+        if reason := explain_incomparable(plugins.facts.source_class):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
         parts = await (self._plan_streams(subject) if plugins.facts.spec.sites is None else self._plan_sites(subject))
         size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
@@ -242,7 +242,7 @@ async def _select_streams(subject: Subject) -> list[str]:
     """List the streams that the comparison is about. Raises Permanent for a pattern without a match."""
     plugins = subject.build_plugins()
     patterns = subject.comparison.streams
-    label = streams.get_stream_label(plugins.facts.spec.source, plugins.facts.registry.get_source(plugins.facts.source))
+    label = plugins.facts.stream_label
     names = [
         name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
     ]

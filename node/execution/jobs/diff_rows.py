@@ -84,8 +84,7 @@ class StreamRows:
         self.step = self._sink_step
         if obstacle := explain_incomparable_sink(table, plugins.facts.registry, changes=plugins.facts.captures_changes):
             raise Permanent(obstacle, code="not-comparable")
-        sink = await plugins.create_sink(self._index)
-        stack.push_async_callback(sink.shutdown)
+        sink = await stack.enter_async_context(plugins.open_sink(self._index))
         self.sink = require_capability(sink, Comparable)
         self.context = CopyContext(
             task=plugins.facts.job.key.task, stream=plugins.facts.stream or self._name, key=self.key, mode=self.mode,
@@ -107,8 +106,7 @@ class StreamRows:
         """Connect to the source only, and set the attributes that describe its rows."""
         plugins = self.plugins
         task = self._subject.task
-        steps = [*plugins.facts.spec.transform, *streams.merge_stream_rules(plugins.facts.spec, self._name).transform]
-        self._steps = [streams.bind_transform(plugins.facts.registry, table) for table in steps]
+        self._steps = plugins.facts.bind_transforms(self._name)
         load_ms = task.load_ms or plugins.facts.job.load_ms  # now() means what it meant in the last run
         self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.facts.job, load_ms=load_ms)))
         stream = plugins.facts.stream or self._name
@@ -117,9 +115,8 @@ class StreamRows:
         knows_start = is_full and self.mode == "replace" and bool(task.load_ms)
         self.ignored = streams.list_run_fields(stream, self._steps, knows_start=knows_start)
         self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
-        self.source = await plugins.create_source()
+        self.source = await stack.enter_async_context(plugins.open_source())
         self.step = self._source_step
-        stack.push_async_callback(self.source.shutdown)
         await self._transforms.open()
         await self._choose_key()
 
@@ -293,14 +290,13 @@ class StreamRows:
         shards = await self.source.plan(request)
         request = replace(request, schema=protect_verbatim_fields(self.source.schema, self._steps))
         for shard in shards:
-            source = await self.plugins.create_source()  # one instance collects one shard
-            batches = source.collect(replace(context, request=request, shard=shard))
-            try:
-                async for batch in batches:
-                    yield batch
-            finally:
-                await close_stream(batches)
-                await source.shutdown()
+            async with self.plugins.open_source() as source:  # one instance collects one shard
+                batches = source.collect(replace(context, request=request, shard=shard))
+                try:
+                    async for batch in batches:
+                        yield batch
+                finally:
+                    await close_stream(batches)
 
     async def read_sink(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         """Yield at least the selected rows of the copy."""

@@ -72,12 +72,9 @@ class Subject:
     async def list_streams(self) -> list[str]:
         """Ask the source for its streams. A task that collects a single one has only ""."""
         plugins = self.build_plugins()
-        source = await plugins.create_source()
-        try:
+        async with plugins.open_source() as source:
             is_single = not (plugins.facts.captures_changes or collects_several_streams(plugins.facts, source))
             return [""] if is_single else await source.list_streams()
-        finally:
-            await source.shutdown()
 
     async def require_copy(self) -> None:
         """Raise Permanent unless the stream has been copied."""

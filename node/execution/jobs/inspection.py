@@ -122,16 +122,13 @@ class TaskInspector:
             return await self._inspect_copies(self._call.streams)
         if self._facts.captures_changes:
             return await self._inspect_changes()
-        source = await self._plugins.create_source()
         sizes = {}
-        try:
+        async with self._plugins.open_source() as source:
             if not str(self._facts.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 await source.check_connection()
             streams = await self._list_streams(source)
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
-        finally:
-            await source.shutdown()
         known = await self._inspect_together(streams)
         inspected = []
         for stream in streams:
@@ -198,14 +195,11 @@ class TaskInspector:
     async def _inspect_changes(self) -> Inspection:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
         plugins = self._plugins
-        source = await self._plugins.create_source()
         changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
         changes = replace(changes, refuses_tables=not self._call.has_begun)
-        try:
+        async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
-        finally:
-            await source.shutdown()
         shared = await self._inspect_sink(plugins, 0)
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
         streams = []
@@ -216,7 +210,7 @@ class TaskInspector:
             return Inspection([InspectedStream(name="", sinks=[shared])], warnings)
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.facts.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
-            narrowed = plugins.derive_plugins(replace(plugins.facts.job, spec=msgspec.json.encode(spec)))
+            narrowed = plugins.derive_for_spec(spec)
             with self._skip_faulty_table(name):
                 own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
                 history = own.content.history if is_folder else shared.content.history
@@ -245,8 +239,7 @@ class TaskInspector:
         table = plugins.facts.spec.sink[index]
         task = plugins.facts.job.key.task
         self.step = f"sink {table['plugin']}"
-        async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
+        async with plugins.open_sink(index) as sink:
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             if is_foreign is not None:
                 content = replace(content, is_foreign=is_foreign)

@@ -231,9 +231,7 @@ class JobRun:
     async def _serve_sink(self) -> dict[str, Any]:
         from node.execution.jobs.sink_server import SinkServer
 
-        def describe_error(error: Exception) -> dict[str, Any]:
-            return build_failure_fields(error, "", self.plugins, self._host)
-
+        describe_error = functools.partial(build_failure_fields, step="", plugins=self.plugins)
         await SinkServer(self.plugins, self.control, describe_error).serve_requests()
         return {"state": "stopped" if self.control.stop_reason else "done"}
 
@@ -267,16 +265,11 @@ class JobRun:
                 self.plugins.read_sink_options(index)
             if not self.plugins.prepare_source()[0].warms_up:
                 return
-            source = await self.plugins.create_source()
-            try:
-                async with asyncio.timeout(WARMUP_TIMEOUT):
-                    await source.warm_up()
-            finally:
-                await source.shutdown()
+            async with self.plugins.open_source() as source, asyncio.timeout(WARMUP_TIMEOUT):
+                await source.warm_up()
 
     async def _handle_slot(self) -> SlotSize | float | None:
-        source = await self.plugins.create_source()
-        try:
+        async with self.plugins.open_source() as source:
             log = require_capability(source, FollowsLog)
             if self.job.key.kind == "log-retention":
                 return await log.measure_retention()
@@ -285,21 +278,16 @@ class JobRun:
                 return await log.measure_slot(call.owner, call.slot)
             await log.release(call.owner, call.slot)
             return None
-        finally:
-            await source.shutdown()
 
     async def _erase_records(self, call: EraseJob) -> EraseResult:
         self._step = f"sink {self.plugins.facts.spec.sink[call.sink]['plugin']}"
-        sink = await self.plugins.create_sink(call.sink)
-        try:
+        async with self.plugins.open_sink(call.sink) as sink:
             erasable = require_capability(sink, Erasable)
             records = int(await erasable.erase_records(call.erasure))
             return EraseResult(records, await erasable.find_remains(call.erasure) if call.erasure.values else [])
-        finally:
-            await sink.shutdown()
 
     async def _plan_shards(self) -> dict[str, Any]:
-        describe_error = functools.partial(build_failure_fields, plugins=self.plugins, host=self._host)
+        describe_error = functools.partial(build_failure_fields, plugins=self.plugins)
         planner = RunPlanner(self.plugins, self.control, describe_error)
         try:
             plan = await planner.plan_run()
@@ -384,8 +372,7 @@ class JobRun:
             counts = _add_job_counts(job, JobCounts(written=job.records))
             with contextlib.suppress(Permanent, ShardsLost):
                 await check_finished_run(FinishedRun(plugins, counts))
-                sink = await plugins.create_sink(index)
-                try:
+                async with plugins.open_sink(index) as sink:
                     await verify_sink(plugins, index, verifiable := require_capability(sink, Verifiable))
                     await require_shards(
                         plugins.facts,
@@ -394,8 +381,6 @@ class JobRun:
                         verifiable,
                         dict(zip(job.shards, job.positions, strict=True)),
                     )
-                finally:
-                    await sink.shutdown()
                 runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins.facts, index, job.shards, counts)
         return runs
 
@@ -430,7 +415,7 @@ class JobRun:
 
     def _describe_error(self, error: BaseException) -> dict[str, Any]:
         step = self._step or (self._pipeline.step if self._pipeline is not None else "")
-        fields = build_failure_fields(error, step, self.plugins, self._host)
+        fields = build_failure_fields(error, step, self.plugins)
         if self._pipeline is not None and fields["code"] == "dead-letters":
             self._pipeline.progress.keep_uncommitted_letters()
         if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.facts.captures_changes:
@@ -471,7 +456,7 @@ def _describe_result(result: object) -> dict[str, Any]:
     return {"state": "done", "result": msgspec.to_builtins(result)}
 
 
-def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
+def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
     if isinstance(error, EndpointUnavailable):
         endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
@@ -481,7 +466,9 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
     key = plugins.notices.key
     if not failure.expected:
         where = locate_error(error)
-        host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where)
+        plugins.process_host.log(
+            "a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where
+        )
     is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
     is_outdated = failure.code == "credentials" and plugins.credentials.has_outdated_credentials()

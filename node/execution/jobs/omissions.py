@@ -60,14 +60,11 @@ def _select_tables(facts: JobFacts, reasons: Mapping[str, str]) -> dict[str, str
 
 async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differences:
     """Compare the definitions of the source with those of each sink."""
-    async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback((source := await plugins.create_source()).shutdown)
+    async with plugins.open_source() as source, contextlib.AsyncExitStack() as stack:
         ends: list[Any] = [require_capability(source, ReadsDefinitions)]
         for index in range(len(plugins.facts.spec.sink)):
             is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
-            ends.append(await plugins.create_sink(index) if is_database else None)
-            if is_database:
-                stack.push_async_callback(ends[-1].shutdown)
+            ends.append(await stack.enter_async_context(plugins.open_sink(index)) if is_database else None)
         results = await asyncio.gather(*map(_read_definitions, ends), return_exceptions=True)
     definitions = []
     for result in results:

@@ -91,8 +91,7 @@ class RunPlanner:
 
     async def plan_run(self) -> FixedPlan:
         """Raises PlanInterrupted, and the errors of plugins."""
-        source = await self._plugins.create_source()
-        try:
+        async with self._plugins.open_source() as source:
             if collects_several_streams(self._facts, source):
                 plan = await self._plan_streams(source)
             else:
@@ -102,8 +101,6 @@ class RunPlanner:
             await self._control.wait_interruptibly(
                 lambda: report_omitted_tables(self._facts, self._plugins.notices, source)
             )
-        finally:
-            await source.shutdown()
         check_plan_size(plan.shards)
         return plan
 
@@ -215,8 +212,7 @@ class RunPlanner:
         for index, table in enumerate(plugins.facts.spec.sink):
             if plugins.facts.registry.locate_output(table):
                 with contextlib.suppress(CollectError):  # the streams report it
-                    async with contextlib.AsyncExitStack() as stack:
-                        stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
+                    async with plugins.open_sink(index) as sink:
                         if isinstance(sink, Verifiable) and (await sink.read_history(plugins.facts.job.key.task)).run:
                             self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
                             await plugins.notices.raise_alert(self._warnings[-1])

@@ -109,11 +109,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
         table = {option: value for option, value in facts.spec.source.items() if option != "table"}
         spec = replace(facts.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
-            async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
-                source = await plugins.derive_plugins(
-                    replace(facts.job, spec=msgspec.json.encode(spec))
-                ).create_source()
-                stack.push_async_callback(source.shutdown)
+            async with asyncio.timeout(CHANGES_TIMEOUT), plugins.derive_for_spec(spec).open_source() as source:
                 await require_capability(source, FollowsLog).preview_changes(ChangeContext())
                 return f"its changes can be followed with {plugin}"
     return ""
@@ -122,9 +118,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
 async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[ConnectionTest, dict[str, Stream]]:
     """Describe the streams of the source. Also returns them by name, as the source has discovered them."""
     traits = TRAITS[plugins.facts.source]
-    async with contextlib.AsyncExitStack() as stack:
-        source = await plugins.create_source()
-        stack.push_async_callback(source.shutdown)
+    async with plugins.open_source() as source:
         try:
             discovered = await source.discover()
         except Permanent as error:

@@ -68,8 +68,7 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
     if plugins.facts.captures_changes:
         return True
     task = plugins.facts.job.key.task
-    sink = await plugins.create_sink(index)
-    try:
+    async with plugins.open_sink(index) as sink:
         if not isinstance(sink, Verifiable):
             return True
         content = await sink.read_content(task)
@@ -81,8 +80,6 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
             await is_copy_edited(plugins.facts, plugins.notices, sink, content, identity)
             or plugins.notices.pending.warnings != warnings
         )
-    finally:
-        await sink.shutdown()
 
 
 def _explain_foreign_copy(facts: JobFacts, task: ComparedTask, identity: TaskIdentity | None) -> str:

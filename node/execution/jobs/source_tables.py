@@ -35,10 +35,10 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     spec = facts.spec
     source, table_option = _build_whole_source(facts)
     listing_spec = replace(spec, source=source, streams={}, transform=[])
-    lister = plugins.derive_plugins(replace(facts.job, spec=msgspec.json.encode(listing_spec)))
+    lister = plugins.derive_for_spec(listing_spec)
     async with limit_probe():
         listing, discovered = await list_streams(lister, in_detail=True)
-    plugin = facts.registry.get_source(facts.source)
+    plugin = facts.source_class
     only_table = spec.source.get(table_option)
     wanted, excluded = streams.list_stream_filters(spec.source, plugin)
     patterns = [pattern for pattern in excluded if streams.is_stream_pattern(pattern)]

@@ -52,11 +52,8 @@ def _extract_stream_names(pattern: str, tables: Collection[str]) -> Iterator[str
 
 
 async def _list_copies(plugins: JobPlugins, index: int) -> Collection[str]:
-    sink = await plugins.create_sink(index)
-    try:
+    async with plugins.open_sink(index) as sink:
         return await require_capability(sink, ListsCopies).list_copies(plugins.facts.job.key.task)
-    finally:
-        await sink.shutdown()
 
 
 async def _list_folders(plugins: JobPlugins, index: int, path: str) -> list[str]:

@@ -110,8 +110,7 @@ async def read_sample(
     result = Sample(source=plugins.facts.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
-            source = await plugins.create_source()
-            stack.push_async_callback(source.shutdown)
+            source = await stack.enter_async_context(plugins.open_source())
             if plugins.facts.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
             else:

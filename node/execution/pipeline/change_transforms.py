@@ -20,7 +20,6 @@ Invariant: the rows of a mirror are the results of the rows of its table.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
@@ -40,6 +39,7 @@ from collect_node.plugin.remedies import SET_KEY
 from collect_node.plugin.types import NULL
 from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.facts import list_table_transforms
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields
 from node.execution.pipeline.traced_transforms import (
@@ -62,7 +62,7 @@ def create_transforms(plugins: JobPlugins) -> ShardTransforms:
     """Return the transforms for the kind of source that the job has."""
     if plugins.facts.follows_log:
         return ChangeTransforms(plugins)
-    compares_runs = plugins.facts.registry.get_source(plugins.facts.source).compares_runs
+    compares_runs = plugins.facts.source_class.compares_runs
     return ComparedTransforms(plugins) if compares_runs and plugins.facts.spec.transform else ShardTransforms(plugins)
 
 
@@ -110,9 +110,8 @@ class ChangeTransforms(ShardTransforms):
             return batch
         if batch.stream not in self._tables:
             spec = self._plugins.facts.spec
-            steps = [*spec.transform, *streams.merge_stream_rules(spec, batch.stream).transform]
-            job = replace(self._plugins.facts.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
-            self._tables[batch.stream] = TableTransforms(self._plugins.derive_plugins(job), self._plugins)
+            own = self._plugins.derive_for_spec(replace(spec, transform=list_table_transforms(spec, batch.stream)))
+            self._tables[batch.stream] = TableTransforms(own, self._plugins)
             await self._tables[batch.stream].open(batch.stream)
         table = self._tables[batch.stream]
         try:
@@ -154,7 +153,7 @@ class TableTransforms(TracedTransforms):
         self._mirrors = holds_mirror(facts.spec, facts.registry)
         self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE, LOG_POSITION)
         self._publishes = publishes_changes(facts.spec, facts.registry)
-        self._steps = [streams.bind_transform(facts.registry, table) for table in facts.spec.transform]
+        self._steps = facts.bind_transforms()
         self._keyed_sinks = [table for table in facts.spec.sink if table.get("mode") == "upsert" or self._publishes]
         self._needs_key = bool(self._keyed_sinks)
         self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
@@ -199,13 +198,12 @@ class TableTransforms(TracedTransforms):
 
     def _choose_key(self, rows: Batch) -> tuple[str, ...]:
         """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
-        spec = self._plugins.facts.spec
         fields = rows.schema.fields if self._declares_fields else ()
         stream = Stream(name=rows.stream, schema=Schema(fields, self._source_key))
         traced, obstacle = streams.trace_source_key(stream, self._steps)
         if not self._needs_key:
             return tuple(traced)
-        rule = streams.merge_stream_rules(spec, rows.stream)
+        rule = streams.merge_stream_rules(self._plugins.facts.spec, rows.stream)
         several = self._plugins.binder.has_several_streams
         table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)

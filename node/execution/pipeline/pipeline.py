@@ -24,7 +24,7 @@ source, `on_tick` commits in the background.
 
 import asyncio
 import functools
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 
 from collect_node.plugin import (
     Batch,
@@ -205,13 +205,8 @@ class Pipeline:
         """Let the sinks publish the run with their last commit, if they can."""
         if self._control.stop_reason is not StopReason.STOP:
             await self._await_background_commit()
-            self._step = ""
-            self._control.shielded = True
-            try:
-                to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)
-                await self._sinks.finish_run(to, self.progress.count_publishable_records())
-            finally:
-                self._control.shielded = self.published  # a run that is published must be reported as done
+            to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)
+            await self._shield_commit(self._sinks.finish_run(to, self.progress.count_publishable_records()))
 
     async def _fetch_batch(self, read_next: ReadBatch) -> Batch | None:
         """Fetch the next batch. Returns None if the source ended, the job must stop, or a background commit failed."""
@@ -253,7 +248,7 @@ class Pipeline:
         now = self._host.monotonic()
         cadence = self.progress.cadence
         if self._continues and self._may_flush and self._sinks.needs_commit:
-            await self._commit_shielded(last=False, flush=True)
+            await self._commit_writes(last=False, flush=True)
             for stage in self._stages:
                 stage.on_commit(None)
         elif not self._continues and (
@@ -263,7 +258,7 @@ class Pipeline:
             or self._sinks.needs_commit
             or (self._source.plugin is not None and self._source.plugin.needs_commit)
         ):
-            await self._commit_shielded(last=False)
+            await self._commit_writes(last=False)
         else:
             self.progress.report_if_due(now)
         self.progress.record_stage_time("sinks")
@@ -274,26 +269,27 @@ class Pipeline:
         """Commit what was written, unless the job must stop at once."""
         if self._control.stop_reason is not StopReason.STOP or self.published:
             await self._await_background_commit()
-            await self._commit_shielded(last=True)
+            await self._commit_writes(last=True)
         self._step = self._source.step
 
     async def _commit_empty_stream(self) -> None:
         if self._control.stop_reason is not StopReason.STOP and not self.published:
-            self._step = ""
-            self._control.shielded = True
-            try:
-                await self._sinks.commit_empty_stream()
-            finally:
-                self._control.shielded = False
+            await self._shield_commit(self._sinks.commit_empty_stream())
             self._step = self._source.step
 
-    async def _commit_shielded(self, *, last: bool, flush: bool = False) -> None:
+    async def _commit_writes(self, *, last: bool, flush: bool = False) -> None:
         if (self._dirty or self.progress.letters.uncommitted) and (flush or not self._continues):
-            self._control.shielded = True
-            try:
-                await (self._sinks.commit(None, self._count_refusals) if flush else self._write_checkpoint(last=last))
-            finally:
-                self._control.shielded = self.published
+            await self._shield_commit(
+                self._sinks.commit(None, self._count_refusals) if flush else self._write_checkpoint(last=last)
+            )
+
+    async def _shield_commit(self, commit: Awaitable[None]) -> None:
+        self._step = ""
+        self._control.shielded = True
+        try:
+            await commit
+        finally:
+            self._control.shielded = self._sinks.published  # a run that is published must be reported as done
 
     async def _count_refusals(self, unwritten: int) -> None:
         self.progress.count_written_records(written=-unwritten)

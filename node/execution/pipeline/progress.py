@@ -175,7 +175,9 @@ class ShardProgress:
         self._live.skipped += skipped
 
     def list_uncommitted_letters(self) -> list[DeadLetter]:
-        stable_positions = self._job.letters or (self._plugins.facts.deterministic and self._plugins.facts.replayable)
+        stable_positions = self._job.letters or (
+            self._plugins.facts.source_class.deterministic and self._plugins.facts.replayable
+        )
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
@@ -271,14 +273,10 @@ class ShardProgress:
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
-        if self.counts.dead:
-            self._warn_of_deleted_rows()
-        return merge_schema_changes(self._live.warnings, self._plugins.notices.pending.warnings)
-
-    def _warn_of_deleted_rows(self) -> None:
-        sinks = range(len(self._plugins.facts.spec.sink))
-        if any(map(self._plugins.facts.sweeps_absent_rows, sinks)):
+        facts = self._plugins.facts
+        if self.counts.dead and any(map(facts.sweeps_absent_rows, range(len(facts.spec.sink)))):
             self._plugins.notices.warn(DELETES_HELD_BACK)
+        return merge_schema_changes(self._live.warnings, self._plugins.notices.pending.warnings)
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""

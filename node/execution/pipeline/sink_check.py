@@ -312,8 +312,7 @@ async def _find_missing_records(
 ) -> str:
     """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
     spec = facts.spec
-    source = facts.registry.get_source(facts.source)
-    if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, source)):
+    if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, facts.source_class)):
         return await sink.verify_published(task, accept=accept)
     try:
         missing = await sink.verify_published(task, accept=accept)
@@ -342,11 +341,8 @@ async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
         return SinkHistory()
     if not facts.get_sink_traits(index).has(Verifiable):
         return SinkHistory()
-    sink = await plugins.create_sink(index)
-    try:
+    async with plugins.open_sink(index) as sink:
         return await require_capability(sink, Verifiable).read_history(facts.job.key.task)
-    finally:
-        await sink.shutdown()
 
 
 def hash_transforms(spec: TaskSpec) -> str:

@@ -106,7 +106,7 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
     table = facts.spec.sink[index]
     if section is None or facts.job.letters or table.get("mode") != "upsert" or not table.get("key"):
         return None
-    is_unordered = facts.registry.get_source(facts.source).repeats_keys
+    is_unordered = facts.source_class.repeats_keys
     return VersionFilter(plugins, index, facts.trace_cursor_field() or section.field) if is_unordered else None
 
 

@@ -38,7 +38,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         BufferFieldsStage: facts.writes_to_buffer,
         SharedNamesStage: facts.captures_changes,
         MirrorStage: facts.captures_changes and not facts.writes_to_buffer,
-        TableStopsStage: facts.registry.get_source(facts.source).captures_changes,
+        TableStopsStage: facts.source_class.captures_changes,
         CursorStage: job.cursor is not None or bool(job.notes),
     }
     return [stage for stage in is_needed if is_needed[stage]]

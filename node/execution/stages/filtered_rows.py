@@ -55,9 +55,9 @@ class FilteredRows:
         self._plugins = plugins
         self._facts = facts
         self._key = facts.drop_site_field(key)
-        self._steps = [streams.bind_transform(facts.registry, table) for table in facts.spec.transform]
+        self._steps = facts.bind_transforms()
         self._transforms = TracedTransforms(plugins)
-        source = facts.registry.get_source(facts.source)
+        source = facts.source_class
         self._is_unordered = source.repeats_keys
         self._reads_tables = source.reads_tables
         self._asks_for_deletes = all(deletes_rows(facts.spec.sink[index]) for index in indexes)
@@ -271,14 +271,13 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     `is_resumed`: a sink has committed records of this shard.
     """
     facts = plugins.facts
-    spec = facts.spec
     if facts.job.mode != "incremental" or facts.job.letters or facts.follows_log:
         return []
-    steps = [streams.bind_transform(facts.registry, table) for table in spec.transform]
+    steps = facts.bind_transforms()
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):
         return []
     indexes: dict[tuple[str, ...], list[int]] = {}
-    for index, table in enumerate(spec.sink):
+    for index, table in enumerate(facts.spec.sink):
         if table.get("mode") == "upsert" and table.get("key") and not keeps_rows(table):
             indexes.setdefault(tuple(table["key"]), []).append(index)
     return [FilteredRows(plugins, key, own, is_resumed=is_resumed) for key, own in indexes.items()]

@@ -26,8 +26,6 @@ from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.stored_rows import open_copy
-from node.spec import streams
 from plugins.network.endpoint_errors import blame_endpoint
 
 RECOUNT_SECONDS = 30.0
@@ -39,8 +37,8 @@ SAMPLE_ROWS = 1000
 @contextlib.asynccontextmanager
 async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
     with blame_endpoint("sink"):  # its error passes through the source, which has asked for a count
-        async with open_copy(plugins, 0) as sink:
-            yield sink
+        async with plugins.open_sink(0) as sink:
+            yield sink if isinstance(sink, Comparable) else None
 
 
 def _deletes_rows(facts: JobFacts) -> bool:
@@ -51,7 +49,7 @@ def _deletes_rows(facts: JobFacts) -> bool:
 
 def name_table_stream(facts: JobFacts, table: str) -> str:
     """Return the stream under which the sinks get the changes of a table."""
-    return streams.get_stream_label(facts.spec.source, facts.registry.get_source(facts.source)) or table
+    return facts.stream_label or table
 
 
 def _locate_copy(facts: JobFacts, table: str, limit: int | None = None) -> CopyContext:
@@ -164,12 +162,7 @@ class MirrorCounts:
                     tables[table].writes = 0
 
     def _keeps_rows(self, table: str) -> bool:
-        spec = self._facts.spec
-        options = [
-            *spec.transform,
-            *streams.merge_stream_rules(spec, name_table_stream(self._facts, table)).transform,
-        ]
-        steps = [streams.bind_transform(self._facts.registry, step) for step in options]
+        steps = self._facts.bind_transforms(name_table_stream(self._facts, table))
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:

@@ -358,7 +358,7 @@ class Runner:
             return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)
-        if kind != "publish" and not facts.job.letters and not registry.get_source(facts.source).inline:
+        if kind != "publish" and not facts.job.letters and not facts.source_class.inline:
             return False
         if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
             return False

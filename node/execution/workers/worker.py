@@ -182,12 +182,9 @@ class NodeConnection(asyncio.Protocol):
             job_run.on_tick(now)
         committing = [key for key, run in self._job_runs.items() if run.control.committing]
         self._send(Heartbeat(committing, tuple(running_calls)))
-        self._send_plugin_counts()
-        asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
-
-    def _send_plugin_counts(self) -> None:
         if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
+        asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 
 
 def _to_log_value(value: Any) -> Any:
