@@ -32,9 +32,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_fields
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
-from node.execution.stages.assembly import list_stages
-from node.execution.stages.error_documents import ErrorDocumentStage
-from node.execution.stages.limits import QuotaStage
+from node.execution.stages.assembly import can_skip_stages
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability
 from plugins.records.json_batches import to_json_batch
@@ -43,15 +41,11 @@ _EMPTY_BATCH = Batch("", [], None, None)
 
 
 def can_skip_pipeline(plugins: JobPlugins) -> bool:
-    """Check whether a job of this shape can run without a pipeline.
-
-    Two stages are no obstacle: a quota applies only after the first batch, and a member whose batch may be an error
-    message is not ordinary.
-    """
+    """Check whether a job of this shape can run without a pipeline."""
     facts = plugins.facts
     source = facts.source_class
     is_simple = len(facts.spec.sink) == 1 and source.replayable and not source.acknowledges
-    return is_simple and {*list_stages(plugins)} <= {QuotaStage, ErrorDocumentStage}
+    return is_simple and can_skip_stages(plugins)
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
