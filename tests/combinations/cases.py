@@ -92,10 +92,12 @@ class Case(NamedTuple):
 
     @property
     def copies_in_groups(self) -> bool:
-        """Whether the job that plans a run would copy the table together with other small ones."""
-        replaces = self.mode == "full" and not self.has_key and self.on_delete == "default"
+        """Whether it is one of the usual runs whose plan would copy the table together with other small ones."""
+        is_usual = (self.mode, self.key) in (("full", "no-key"), ("incremental", "primary-key"))
         is_sql = self.kind == "table" and self.sink in GROUP_SINKS
-        return replaces and is_sql and self.route == "direct" and self.transform != "python"
+        return (
+            is_usual and is_sql and (self.route, self.on_delete) == ("direct", "default") and self.transform != "python"
+        )
 
     @property
     def follows_sql_log(self) -> bool:

@@ -146,7 +146,7 @@ class SmallStreamCopier:
     async def copy_streams(self, source: ReadsSmallStreams) -> None:
         """The streams that are not copied are planned as usual. Those that meet an error again report it."""
         chosen = {name: stream for name, stream in self._streams.items() if _may_copy_stream(stream.facts)}
-        if len(chosen) < MIN_STREAMS:
+        if not chosen or len(self._streams) < MIN_STREAMS:
             return
         first = next(iter(chosen.values()))
         log = functools.partial(first.process_host.log, task=first.facts.job.key.task)

@@ -96,7 +96,8 @@ class StoredTargets:
         columns = "generation, run, published_generation, published, state_format"
         targets = await self._select_rows(TARGETS, columns, keys, lock)
         known = [*targets]
-        positions = await self._select_rows(POSITIONS, "run, published", known, " AND position IS NOT NULL")
+        has_records = " AND position IS NOT NULL AND records > 0"
+        positions = await self._select_rows(POSITIONS, "run, published", known, has_records)
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
@@ -181,7 +182,8 @@ class StoredTargets:
             for (table, is_new), rows in self._rows.items():
                 key, others = map(str.split, _COLUMNS[table])
                 columns = dict(zip(key + others, map(list, zip(*sorted(rows), strict=True)), strict=True))
-                on_conflict = "" if is_new else writer.build_upsert_clause(key + others, key)
+                updated = [] if table == TABLES else others  # all workers would wait for the row of `COMPACT_TASKS`
+                on_conflict = "" if is_new else writer.build_upsert_clause(key + updated, key)
                 await writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
 
 

@@ -100,6 +100,20 @@ def test_a_group_masks_and_filters_rows_and_holds_back_new_columns(postgresql: s
     assert "example.org" not in "".join(rows)
 
 
+@pytest.mark.slow
+@pytest.mark.core
+def test_an_incremental_group_moves_the_cursors(postgresql: str) -> None:
+    create = "CREATE TABLE t{0} (id int PRIMARY KEY, version int); INSERT INTO t{0} VALUES (1, 1), (2, 2), (3, 3)"
+    shop = create_database(postgresql, "; ".join(map(create.format, range(5))))
+    copy = create_database(postgresql)
+    read_result(shop, copy, "--incremental", "version")
+    run_psql(shop, "UPDATE t0 SET version = 4 WHERE id = 1")
+    assert read_result(shop, copy, "--incremental", "version").rows <= 1 + 5  # rows at the cursor may come again
+    assert run_psql(copy, SHARED_COMMITS) == ["1"]
+    rows = "; ".join(f"TABLE t{number} ORDER BY id" for number in range(5))
+    assert run_psql(copy, rows) == run_psql(shop, rows)
+
+
 GATE = """
     CREATE TABLE gate (is_open bool);
     CREATE FUNCTION wait_at_gate() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
