@@ -489,8 +489,12 @@ class ResultRecorder:
     @property
     def needs_flush(self) -> bool:
         """Whether `flush` may have something to write."""
-        progress = self._progressed and self.scheduler.now >= self._next_progress
+        progress = self._progressed and self._is_progress_due()
         return bool(progress or self.ended or self._planned or self._bulk_dirty)
+
+    def _is_progress_due(self) -> bool:
+        """A node that stops does not wait, or it would show an outdated state after its restart."""
+        return self.scheduler.now >= self._next_progress or self.scheduler.ownership.leaving
 
     def flush(self) -> None:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
@@ -508,7 +512,7 @@ class ResultRecorder:
         if unrecorded and not self._progressed:
             self._next_progress = self.scheduler.now + PROGRESS_INTERVAL
         self._progressed |= unrecorded
-        if self.scheduler.now >= self._next_progress:
+        if self._progressed and self._is_progress_due():
             progressed = self._progressed
             self._progressed = {}
             for task in progressed.values():

@@ -6,6 +6,7 @@ import pytest
 from gossip.member import Member
 from node.core.protocol import messages
 from node.core.scheduling.handover import MAX_CLOSING_SECONDS
+from state.merge import merge_live_shards
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
 
@@ -75,6 +76,26 @@ def test_the_next_steward_continues_at_the_last_commit(plugin: str, event: str, 
     assert find_steward(desks, task) is not steward
     assert not steward.core.steward.handovers.is_waiting
     assert [job.resume for desk in desks for job in desk.jobs.values()] == [position]
+
+
+def test_a_node_without_a_successor_records_its_last_progress_when_it_stops() -> None:
+    desk = CoreHarness()
+    desk.set_members()
+    (task,) = desk.submit(make_spec())
+    job = desk.only_job("solo")
+    desk.end_job(job, "progress", written=10, position=10, initial_records=0)
+
+    def read_position() -> object:
+        batch, index = desk.locate_task(task)
+        (run,) = batch.tasks[index].runs.values()
+        return merge_live_shards(run)["0"].position
+
+    desk.core.executor.set_paused(paused=True)
+    desk.core.steward.hand_over_all_slots()
+    desk.flush()
+    assert read_position() == 10
+    desk.end_job(job, "stopped", written=20, position=20, initial_records=0)
+    assert read_position() == 20
 
 
 def test_a_job_that_does_not_stop_delays_the_handover_only_for_a_while() -> None:
