@@ -91,9 +91,13 @@ class BootVerifier:
     def check_own_boot(self, now: float) -> None:
         """Report a conflict if more than half of the other live members know a later boot of this node. The conflict
         names the largest boot that such a majority has reported or exceeded.
+
+        If no other member is live, those that have reported count. They ignore the claims of an earlier boot, so they
+        would never refute their deaths.
         """
         core = self._core
         others = [m.id for m in core.table.members.values() if m.state in LIVE and m.id != core.me]
+        others = others or list(self._later_boots)
         boots = sorted((self._later_boots[node] for node in others if node in self._later_boots), reverse=True)
         majority = len(others) // 2 + 1
         if len(boots) >= majority:
