@@ -108,9 +108,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
 async def _serve_until_stopped(
     config: Config, token: str | None, announce_ready: Callable[[], None], *, salvage: bool
 ) -> int:
-    """Run the node, and start it again whenever its address changes. Returns the exit code."""
-    import structlog
-
+    """Run the node, and start it again whenever it needs a new address or boot. Returns the exit code."""
     from node.app import NodeApp
     from node.membership.own_address import OwnAddress
     from node.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
@@ -125,15 +123,14 @@ async def _serve_until_stopped(
     while True:
         freeze_loaded_objects()
         announcing = asyncio.create_task(_announce_when_ready(app, announce_ready))
-        await app.wait_for_new_address(stop)
+        await app.wait_for_restart(stop)
         announcing.cancel()
         announce_ready()
         if stop.is_set() or app.stop_conditions.failure:
             return await _stop_node(app)
-        structlog.get_logger().info("the node starts again at a new address", address=own_address.host)
         announce_ready = announce_start(config.http.bind.port)
         await app.stop()
-        app = NodeApp(config, join=token, own_address=own_address)
+        app = NodeApp(config, join=token, own_address=own_address, online_since=app.online_since)
         gc.unfreeze()  # or the state of the stopped node would stay in memory
         gc.collect()
         await _start_node(app)

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -12,6 +13,7 @@ import zmq
 
 from collect_node.client import tokens
 from collect_node.platform.processes import stop_own_process
+from collect_node.plugin.hosts import is_loopback
 from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import LIVE, Member, MemberState
@@ -28,7 +30,8 @@ from node.files import DataDirectory
 from node.local_node import LocalNode
 from node.logs import get_logger
 from node.membership.bootstrap import StartDecision
-from node.membership.clones import refuse_clone
+from node.membership.clone_guard import CloneGuard
+from node.membership.clones import ORIGINS_FILE, load_addresses, refuse_clone
 from node.membership.hints import NetworkHints
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
@@ -40,6 +43,7 @@ from node.membership.swim_driver import MembershipConfig, NodeIdentity
 from node.runtime.health import CHECK_INTERVAL, StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
+from node.security.keys import increment_boot
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
@@ -71,7 +75,7 @@ class NodeApp(LocalNode):
     """A node with its network, its API and its services.
 
     `join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities.
-    `own_address`: that of the previous start in this process.
+    `own_address`, `online_since`: those of the previous start in this process.
     """
 
     def __init__(
@@ -82,10 +86,13 @@ class NodeApp(LocalNode):
         salvage: bool = False,
         services: Sequence[type[Service]] = SERVICES,
         own_address: OwnAddress | None = None,
+        online_since: float | None = None,
     ) -> None:
         super().__init__(config, services, salvage=salvage)
         self._join = join
         self._own_address = own_address or OwnAddress()
+        self.online_since = online_since
+        self._clone_guard: CloneGuard | None = None
         self._follows_network = config.mesh.bind.host in WILDCARDS and not config.mesh.advertise
         self._stopping = False
 
@@ -117,11 +124,27 @@ class NodeApp(LocalNode):
     # ---- parts
 
     async def _refuse_clone(self, start: StartDecision) -> None:
-        """Check once in a process that has a network. The clones of a site of one node are left to its main mesh."""
+        """Check once in a process that has a network."""
         roster = Roster.load(self._data.path / ROSTER_FILE)
-        if self._own_address.has_been_online or (is_site(self.config) and len(roster.list_entries()) == 1):
-            return
-        await refuse_clone(self._data.path, roster, start.cluster, follows_network=self._follows_network)
+        if self.online_since is None and not self._is_lone_site(roster):
+            await refuse_clone(self._data.path, roster, start.cluster, follows_network=self._follows_network)
+
+    def _is_lone_site(self, roster: Roster) -> bool:
+        """The clones of a site of one node are left to its main mesh."""
+        return is_site(self.config) and len(roster.list_entries()) <= 1
+
+    def _create_clone_guard(self) -> CloneGuard | None:
+        if self.online_since is None and not (self._own_host and is_loopback(self._own_host)):
+            self.online_since = read_boottime()
+        if self._is_lone_site(self.roster):
+            return None
+        return CloneGuard(
+            nonce=secrets.randbits(63),
+            boot=self._boot,
+            online_since=self.online_since,
+            origins=load_addresses(self._data.path / ORIGINS_FILE),
+            has_peers=len(self.roster.list_entries()) > 1,
+        )
 
     def _choose_own_host(self) -> str:
         entry = self.roster.get_entry(self.me)
@@ -149,7 +172,8 @@ class NodeApp(LocalNode):
     async def _join_mesh(self, stack: AsyncExitStack, start: StartDecision) -> None:
         """Start the membership protocol, which tells the other nodes about this node and its health."""
         self.health = self._create_health()
-        self.stop_conditions = StopConditions(self.core, self._data.path)
+        self._clone_guard = self._create_clone_guard()
+        self.stop_conditions = StopConditions(self.core, self._data.path, self._clone_guard)
         self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = Membership(
             self._context,
@@ -160,6 +184,7 @@ class NodeApp(LocalNode):
                 ring=self._ring,
                 roster=self.roster,
                 shared_records=(self._revisions, self.access, *self._shared_records.values()),
+                clone_guard=self._clone_guard,
             ),
             self._build_membership_config(),
             on_change=self._on_member_changed,
@@ -322,11 +347,28 @@ class NodeApp(LocalNode):
 
     # ---- end
 
-    async def wait_for_new_address(self, stop: asyncio.Event) -> None:
-        """Return when this node must start again at another address, or when `stop` is set."""
-        while not stop.is_set() and not (self._follows_network and self._update_own_address()):
+    async def wait_for_restart(self, stop: asyncio.Event) -> None:
+        """Return when this node must start again, or when `stop` is set."""
+        while not stop.is_set() and not self._prepare_restart():
             with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), ADDRESS_CHECK_INTERVAL if self._follows_network else None)
+                await asyncio.wait_for(stop.wait(), ADDRESS_CHECK_INTERVAL)
+
+    def _prepare_restart(self) -> bool:
+        """Choose a later boot or another address if this node needs one. Returns whether it does."""
+        guard = self._clone_guard
+        if guard and guard.must_stop:
+            return False
+        if guard and guard.restart_above:
+            log.warning(
+                "a copy of this node's data directory has been running; the node starts again to keep its place"
+            )
+            with suppress(OSError):  # the start reports it
+                increment_boot(self._data.path, guard.restart_above)
+            return True
+        if self._follows_network and self._update_own_address():
+            log.info("the node starts again at a new address", address=self._own_address.host)
+            return True
+        return False
 
     def _update_own_address(self) -> bool:
         try:
@@ -339,6 +381,8 @@ class NodeApp(LocalNode):
 
     async def stop(self, *, leave: bool = True) -> None:
         """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once."""
+        if self._clone_guard and self._clone_guard.has_result:
+            leave = False  # the id and its vote stay in use
         leave = leave and not self._stopping
         self._stopping = True
         if leave:

@@ -6,7 +6,8 @@
     roster_sync.py   keeps roster, shared records and cluster key equal on all members
     enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
-    clones.py        refuses to start from a copy of a running node's data directory
+    clones.py        searches for another process with a copy of this node's data directory
+    clone_guard.py   decides which of two such processes goes on
     unused.py        lets a node that was never used change its mesh
     hints.py         tells the operator about other meshes on the network
     join_client.py   says hello at other nodes' join sockets

@@ -1,31 +1,87 @@
-"""Refuses to start from a copy of the data directory of a node that is still running.
+"""Searches for another process that runs with a copy of this node's data directory, at the start and later.
 
-The members would take the copy's later boot for a restart, and drop the original. So before it listens, a node says
-hello at its own last address. If it was on another host, it also asks some members for its current address, since the
-original may have moved. Only an answer with the cluster key and this node's id counts. Without one the node starts: its
-folder was moved or restored, or the original cannot be reached.
+A search says hello at some join sockets, and then at the addresses that their rosters have for this id.
+
+Before it listens, a node searches at its own last address. If it was on another host, it also asks some members, since
+the original may have moved. Any answer with the cluster key and this node's id refuses the start, so an original of
+version 3.0 is protected too. Without one the node starts: its folder was moved or restored, or it is cut off.
+
+The hellos of a running node carry a challenge, and `clone_guard` decides. Only the node's own key can stop it: the
+connection proves the key of a challenge, and a keyed hash proves that of an answer.
 """
 
 import asyncio
+import contextlib
 import random
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 import zmq
 
 from collect_node.plugin.hosts import is_loopback
 from node.address import get_host, list_local_addresses
+from node.clock import read_boottime
 from node.files import CannotStart
+from node.membership.clone_guard import CloneGuard
 from node.membership.join_client import JoinResult, join_with_key
 from node.membership.join_server import JoinFailed
+from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, NodeKeys, load_node_keys
 from node.security.roster import Roster, RosterEntry
 from node.transport.base import SyncContext
+from state.storage.durable import replace_file
 
+ORIGINS_FILE = "origins"
+"""Join addresses on other hosts at which this directory was used, the latest first."""
+ORIGINAL_FILE = "original"
+"""The join address of the process for which this node last stopped."""
+MAX_ORIGINS = 4
 HELLO_TIMEOUT = 3.0
 """Seconds. A start takes this much longer if a former address drops packets."""
 MAX_ASKED_MEMBERS = 8
+POLL_INTERVAL = 0.5  # seconds
+
+
+@dataclass(frozen=True, slots=True)
+class CloneSearch:
+    """One search for this node's id. `guard`: makes the challenges and gets their answers; None before the start."""
+
+    context: SyncContext
+    keys: NodeKeys
+    cluster: ClusterKey
+    guard: CloneGuard | None = None
+
+    async def collect_answers(self, addresses: set[str]) -> list[JoinResult]:
+        answers = await self._ask_all(addresses)
+        reported = {address for _, address in self.list_reports(answers)}
+        return answers + await self._ask_all(reported - addresses)
+
+    def list_reports(self, answers: Iterable[JoinResult]) -> list[tuple[int, str]]:
+        """Return the boot and the join address that each answer has for this node."""
+        entries = (entry for answer in answers for entry in answer.roster)
+        return [(entry.boot, entry.join) for entry in entries if entry.id == self.keys.id and entry.join]
+
+    async def _ask_all(self, addresses: Iterable[str]) -> list[JoinResult]:
+        return [answer for answer in await asyncio.gather(*map(self._say_hello, addresses)) if answer]
+
+    async def _say_hello(self, address: str) -> JoinResult | None:
+        try:
+            answer = await join_with_key(
+                self.context,
+                address,
+                cluster=self.cluster,
+                pair=self.keys.pair,
+                me=RosterEntry(public_key=self.keys.pair.public),  # without a boot, so that it replaces no entry
+                within=HELLO_TIMEOUT,
+                challenge=self.guard.build_claim(read_boottime()) if self.guard else None,
+            )
+        except (JoinFailed, zmq.ZMQError):  # ZMQError: too many open files
+            return None
+        if self.guard and answer.claim:
+            self.guard.handle_answer(answer.claim)
+        return answer
 
 
 async def refuse_clone(data_dir: Path, roster: Roster, cluster: ClusterKey, *, follows_network: bool) -> None:
@@ -34,34 +90,60 @@ async def refuse_clone(data_dir: Path, roster: Roster, cluster: ClusterKey, *, f
     former = roster.get_entry(keys.id)
     if former is None or not former.join:
         return
-    asked = {former.join}
+    origins = load_addresses(data_dir / ORIGINS_FILE)
+    new_origins = load_addresses(data_dir / ORIGINAL_FILE)
     former_host = get_host(former.join)
-    was_offline = follows_network and is_loopback(former_host)
-    if was_offline or former_host not in list_local_addresses(socket.AF_INET, socket.AF_INET6):
-        members = [entry.join for entry in roster.list_entries() if entry.join and not entry.revoked]
-        asked.update(random.sample(members, min(len(members), MAX_ASKED_MEMBERS)))
-    answers = await _collect_answers(asked, keys, cluster)
-    reported = {entry.join for answer in answers for entry in answer.roster if entry.id == keys.id and entry.join}
-    answers += await _collect_answers(reported - asked, keys, cluster)
-    if original := next((answer.server for answer in answers if answer.server.id == keys.id), None):
-        raise CannotStart(
-            f"{data_dir} is a copy of the data directory of the node {original.name}, which is running at "
-            f"{original.gossip}. To add a node, start with an empty --data-dir, and with --join or --key-file. "
-            f"To move {original.name} here, stop it first"
-        )
-
-
-async def _collect_answers(addresses: Iterable[str], keys: NodeKeys, cluster: ClusterKey) -> list[JoinResult]:
-    me = RosterEntry(public_key=keys.pair.public)  # without a boot, so that it replaces no entry
+    if not is_loopback(former_host) and former_host not in list_local_addresses(socket.AF_INET, socket.AF_INET6):
+        new_origins.append(former.join)
+    asked = {former.join, *new_origins}
+    if new_origins or (follows_network and is_loopback(former_host)):
+        asked.update(origins, _sample_members(list_join_addresses(roster)))
     context: SyncContext = zmq.Context()
-
-    async def say_hello(address: str) -> JoinResult | None:
-        try:
-            return await join_with_key(context, address, cluster=cluster, pair=keys.pair, me=me, within=HELLO_TIMEOUT)
-        except JoinFailed:
-            return None
-
     try:
-        return [answer for answer in await asyncio.gather(*map(say_hello, addresses)) if answer]
+        answers = await CloneSearch(context, keys, cluster).collect_answers(asked)
     finally:
         context.destroy(linger=0)
+    if original := next((answer.server for answer in answers if answer.server.id == keys.id), None):
+        raise CannotStart(describe_clone(data_dir, f"the node {original.name}", original.gossip))
+    if new_origins:
+        save_addresses(data_dir / ORIGINS_FILE, [*new_origins, *origins])
+        (data_dir / ORIGINAL_FILE).unlink(missing_ok=True)
+
+
+async def challenge_forever(
+    guard: CloneGuard, *, context: SyncContext, keys: NodeKeys, ring: KeyRing, list_members: Callable[[], list[str]]
+) -> None:
+    """Carry out the guard's rounds. A node that has never moved, and sees no sign of a clone, sends nothing."""
+    while True:
+        if addresses := guard.start_round(read_boottime(), _sample_members(list_members())):
+            has_conflict = bool(guard.conflicting_boot)
+            search = CloneSearch(context, keys, ring.current, guard)
+            answers = await search.collect_answers(set(addresses))
+            if has_conflict:
+                guard.resolve_conflict(search.list_reports(answers))
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+def describe_clone(data_dir: Path, original: str, address: str) -> str:
+    return (
+        f"{data_dir} is a copy of the data directory of {original}, which is running at {address}. To add a node, "
+        "start with an empty --data-dir, and with --join or --key-file. To move that node here, stop it first"
+    )
+
+
+def load_addresses(path: Path) -> list[str]:
+    return path.read_text(errors="replace").split() if path.exists() else []
+
+
+def save_addresses(path: Path, addresses: Iterable[str]) -> None:
+    """Keep the first few. A full disk is no reason to fail: gossip and adverts reveal a clone too."""
+    with contextlib.suppress(OSError):
+        replace_file(path, "\n".join(list(dict.fromkeys(addresses))[:MAX_ORIGINS]).encode())
+
+
+def list_join_addresses(roster: Roster) -> list[str]:
+    return [entry.join for entry in roster.list_entries() if entry.join and not entry.revoked]
+
+
+def _sample_members(members: list[str]) -> list[str]:
+    return random.sample(members, min(len(members), MAX_ASKED_MEMBERS))

@@ -7,6 +7,7 @@ protocol.
 """
 
 import asyncio
+import hmac
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ from zmq.utils.monitor import parse_monitor_message
 from node.address import BadAddress, find_source_address, join_address, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
+from node.membership.clone_guard import ProcessClaim
 from node.membership.join_server import (
     DECODE_ERRORS,
     VERSION,
@@ -30,6 +32,7 @@ from node.membership.join_server import (
     Welcome,
     decode_answer,
     encode,
+    sign_answer,
 )
 from node.membership.own_address import Admission
 from node.security.join_tokens import OneTimeToken
@@ -67,10 +70,12 @@ class JoinResult:
     """What a node learns when it joins a mesh.
 
     `server`: the member that answered. `roster`: all members, including the server and this node.
+    `claim`: the answer to a challenge, if this node's own key has signed it.
     """
 
     server: RosterEntry
     roster: list[RosterEntry]
+    claim: ProcessClaim | None = None
 
 
 async def join_with_key(
@@ -81,15 +86,17 @@ async def join_with_key(
     pair: KeyPair,
     me: RosterEntry,
     within: float = JOIN_TIMEOUT,
+    challenge: ProcessClaim | None = None,
 ) -> JoinResult:
     """Say hello at the join socket at `address` (`host:port`, with a name or an IP address). Raises JoinFailed.
 
     `pair`: this node's key, which proves that `me` is its own entry. `within`: seconds for the whole attempt. An
     answer from a server without this mesh's key is never read.
     """
-    hello = Hello(VERSION, me, cluster.compute_proof(pair.public))
+    hello = Hello(VERSION, me, cluster.compute_proof(pair.public), challenge=challenge)
     answer = await _send_hello(context, address, (pair, cluster.join_server.public), hello, within)
-    return JoinResult(answer.entry, answer.roster)
+    is_signed = hmac.compare_digest(answer.signature, sign_answer(pair, challenge, answer.claim))
+    return JoinResult(answer.entry, answer.roster, answer.claim if is_signed else None)
 
 
 async def join_with_token(
@@ -207,7 +214,10 @@ def _decode_reply(payload: bytes) -> Welcome | JoinRefusal:
 
 
 class JoinAttempts:
-    """Decides which join addresses to try, and when, on one loop. `me`: this node's entry. `on_met` gets answers."""
+    """Decides which join addresses to try, and when, on one loop. `me`: this node's entry. `on_met` gets answers.
+
+    `on_own_id` gets each address at which this node's id answers: it leads back here, or to a clone.
+    """
 
     def __init__(
         self,
@@ -218,12 +228,14 @@ class JoinAttempts:
         me: Callable[[], RosterEntry],
         rng: random.Random,
         on_met: Callable[[JoinResult], None],
+        on_own_id: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._context = context
         self._ring = ring
         self._pair = pair
         self._me = me
         self._on_met = on_met
+        self._on_own_id = on_own_id
         self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._untrusted: set[str] = set()
@@ -273,6 +285,7 @@ class JoinAttempts:
             self.failures.pop(address, None)
             if answer.server.id == self._me().id:
                 self._own_addresses.add(address)
+                self._on_own_id(address)
             else:
                 self._record_admission(address)
                 self._on_met(answer)

@@ -13,6 +13,8 @@ the server holds it too.
 A client with a one-time token sends the token's secret instead of a proof. The welcome then contains the cluster
 key. That connection is encrypted to the client's own key and to the key of the join sockets, which the token names.
 
+A hello with the server's own node key changes no roster. It may carry a challenge; see `clones`.
+
 When the cluster key is replaced, the socket keeps its port and switches to the new pair. A client that connected
 before has to send a new proof.
 """
@@ -29,8 +31,10 @@ import msgspec
 import zmq
 
 from node.logs import get_logger
+from node.membership.clone_guard import ProcessClaim
 from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTokens
 from node.security.keyring import KeyRing
+from node.security.keys import KeyPair
 from node.security.roster import BadRoster, Roster, RosterEntry
 from node.transport.base import SocketReader, SyncContext
 from node.transport.gate import JOIN_ZAP_DOMAIN
@@ -46,15 +50,21 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     entry: RosterEntry
     proof: bytes = b""
     join_token: bytes = b""
+    challenge: ProcessClaim | None = None
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Accepts a hello. `entry`: the sender. `roster`: all members. `key`: the cluster key, for a one-time token."""
+    """Accepts a hello. `entry`: the sender. `roster`: all members. `key`: the cluster key, for a one-time token.
+
+    `claim`: the answer to a challenge, with its `signature`.
+    """
 
     version: int
     entry: RosterEntry
     roster: list[RosterEntry]
     key: bytes = b""
+    claim: ProcessClaim | None = None
+    signature: bytes = b""
 
 
 class JoinRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -70,6 +80,11 @@ decode_answer: Callable[[bytes], Welcome | JoinRefusal] = msgspec.msgpack.Decode
 
 DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All errors that decoding can raise. Only the first is msgspec's own."""
+
+
+def sign_answer(pair: KeyPair, challenge: ProcessClaim | None, answer: ProcessClaim | None) -> bytes:
+    """Return a proof that a holder of this node key gave this answer to this challenge."""
+    return hmac.digest(pair.secret, encode(("clone-answer", challenge, answer)), "sha256")
 
 
 class JoinReason(enum.StrEnum):
@@ -113,13 +128,14 @@ class JoinHooks:
 
     `me`: returns this node's entry. `on_joined`: called with each entry that changed the roster.
     `on_redeemed`: called with the record of a one-time token after each use. `save`: writes the records to
-    disk; it blocks and runs on a thread.
+    disk; it blocks and runs on a thread. `answer_challenge`: returns the answer, if any, and its signature.
     """
 
     me: Callable[[], RosterEntry]
     on_joined: Callable[[RosterEntry], None]
     on_redeemed: Callable[[JoinTokenRecord], None]
     save: Callable[[], None]
+    answer_challenge: Callable[[ProcessClaim], tuple[ProcessClaim | None, bytes]] = lambda _: (None, b"")
 
 
 class JoinServer:
@@ -171,6 +187,8 @@ class JoinServer:
         hello = self._validate_hello(str(frame.get("User-Id")).encode(), frame.bytes)
         if isinstance(hello, JoinRefusal):
             self._send_reply(route, hello)
+        elif not hello.join_token and hello.entry.public_key == self._hooks.me().public_key:
+            self._send_reply(route, self._answer_own_key(hello.challenge))
         elif not hello.join_token:
             self._send_reply(route, self._admit_node(hello.entry))
         elif len(self._redeeming) >= MAX_REDEEMING:
@@ -223,6 +241,10 @@ class JoinServer:
                 "data directory",
             )
         return hello
+
+    def _answer_own_key(self, challenge: ProcessClaim | None) -> Welcome:
+        claim, signature = self._hooks.answer_challenge(challenge) if challenge else (None, b"")
+        return Welcome(VERSION, self._hooks.me(), [], claim=claim, signature=signature)
 
     def _admit_node(self, entry: RosterEntry) -> Welcome | JoinRefusal:
         try:

@@ -1,7 +1,8 @@
 """Finds the other nodes of a mesh on the local network by mDNS, without configuration.
 
 A node advertises `_collect-node._tcp.local.` with its mesh id (a public hash of the cluster key, never the key),
-region and join address. It proposes the join addresses that others advertise with the same mesh id.
+region and join address. It proposes the join addresses that others advertise with the same mesh id. Its name
+is its id and a checksum of its addresses, so that a node and its clone see each other.
 
 Anyone on the network can advertise anything, even ten thousand names. So a proposal is worth nothing without the
 key, and everything is bounded: the length of texts, 64 lookups at a time, 1024 waiting names, 256 results. If a
@@ -11,9 +12,11 @@ of nodes on the roster are looked up at once.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import socket
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -35,6 +38,7 @@ MAX_TEXT = 255
 ALTERNATE_KEYS = tuple(f"join{number}" for number in range(2, 10))  # of the TXT record
 LOOKUP_TIMEOUT_MS = 1_000  # milliseconds to wait for the details of a name
 PROPOSE_INTERVAL = 5.0  # seconds between proposals of known addresses: a first attempt may have come too early
+PROPOSALS_PER_ANNOUNCEMENT = 12  # browsers rarely ask again, so they would miss a node after a partition
 
 log = get_logger(__name__)
 
@@ -102,7 +106,7 @@ class MdnsBrowser:
             self.adverts.pop(name, None)
         elif name == self._own:
             return
-        elif len(self._tasks) < MAX_LOOKUPS or self._known(NodeId(name.partition(".")[0])):
+        elif len(self._tasks) < MAX_LOOKUPS or self._known(_parse_node_id(name)):
             self._start_lookup(name)
         elif len(self._waiting) < MAX_WAITING:
             self._waiting.append(name)
@@ -132,6 +136,10 @@ class MdnsBrowser:
                 self._on_found(advert)
 
 
+def _parse_node_id(name: str) -> NodeId:
+    return NodeId(name.partition(".")[0].partition("_")[0])
+
+
 def parse_advert(properties: dict[bytes, bytes | None]) -> MdnsAdvert:
     """Parse the TXT record of a node. Raises BadAddress, UnicodeDecodeError."""
     mesh, region, address = ((properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join"))
@@ -158,7 +166,8 @@ class MdnsDiscovery:
         self._me = me
         self._service = service
         self._known = known
-        self._name = f"{node}.{service}"
+        checksum = zlib.crc32(" ".join([me.join, *list_alternates()]).encode())
+        self._name = f"{node}_{checksum:08x}.{service}"
         self.adverts: dict[str, MdnsAdvert] = {}
 
     async def run(self, propose: ProposeAddresses) -> None:
@@ -184,15 +193,18 @@ class MdnsDiscovery:
         browser = MdnsBrowser(zeroconf, self._service, propose_if_peer, own=self._name, known=self._known)
         self.adverts = browser.adverts
         try:
-            await self._register_service(zeroconf)
+            info = await self._register_service(zeroconf)
+            rounds = itertools.count(1)
             while list_local_addresses(socket.AF_INET) == interfaces:
+                if next(rounds) % PROPOSALS_PER_ANNOUNCEMENT == 0:
+                    await zeroconf.async_update_service(info)
                 await asyncio.sleep(PROPOSE_INTERVAL)
                 for advert in random.sample(list(browser.adverts.values()), len(browser.adverts)):
                     propose_if_peer(advert)
         finally:
             await browser.close()
 
-    async def _register_service(self, zeroconf: AsyncZeroconf) -> None:
+    async def _register_service(self, zeroconf: AsyncZeroconf) -> ServiceInfo:
         host, port = split_address(self._me.join)
         alternates = dict(zip(ALTERNATE_KEYS, self._list_alternates(), strict=False))
         info = ServiceInfo(
@@ -207,6 +219,7 @@ class MdnsDiscovery:
             await zeroconf.async_register_service(info, strict=False)
         except NonUniqueNameException:
             log.warning("another process advertises the name of this node", name=self._name)
+        return info
 
 
 def _pack_address(host: str) -> list[bytes]:

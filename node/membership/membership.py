@@ -188,7 +188,9 @@ class Membership:
             self._ready.set_result(None)
             saving = asyncio.ensure_future(self._driver.run_autosave())
             watching = asyncio.ensure_future(self._watch_main_loop())
+            challenging = asyncio.ensure_future(self._driver.watch_for_clones())
             await self._stop.wait()
+            challenging.cancel()
             saving.cancel()
             watching.cancel()
         finally:

@@ -51,14 +51,10 @@ class Admission:
 
 
 class OwnAddress:
-    """Lasts through the restarts that it causes. `host`: the one to advertise; "" before the first start.
-
-    `has_been_online`: whether a start in this process had a network.
-    """
+    """Lasts through the restarts that it causes. `host`: the one to advertise; "" before the first start."""
 
     def __init__(self) -> None:
         self.host = ""
-        self.has_been_online = False
         self._candidate = ""
         self._candidate_since = 0.0
         self._reached_at = float("-inf")
@@ -69,7 +65,6 @@ class OwnAddress:
         """Choose the host for a start. `former`: the one at which the other members know this node."""
         preferred = self.host or former
         self.host = preferred if preferred in network.addresses else network.outward
-        self.has_been_online |= not is_loopback(self.host)
         return self.host
 
     def update_host(

@@ -24,9 +24,11 @@ from gossip.swim import Swim
 from node.address import choose_advertised_address, get_host, join_address, shift_port, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
+from node.membership.clone_guard import CloneGuard, ProcessClaim
+from node.membership.clones import challenge_forever, list_join_addresses
 from node.membership.enrollment import Enrollment
 from node.membership.join_client import JoinAttempts, JoinResult
-from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
+from node.membership.join_server import JoinHooks, JoinRecords, JoinServer, sign_answer
 from node.membership.own_address import read_host_network
 from node.membership.roster_sync import RosterExchange, RosterSync
 from node.membership.seeds import JOIN_OFFSET
@@ -59,7 +61,7 @@ OnEffect = Callable[[Changed | Conflict], None]
 class NodeIdentity:
     """This node's keys and boot, the cluster key, and the nodes and join tokens that it knows.
 
-    `shared_records`: what members share besides the join tokens.
+    `shared_records`: what members share besides the join tokens. `clone_guard`: None if clones may run.
     """
 
     keys: NodeKeys
@@ -68,6 +70,7 @@ class NodeIdentity:
     roster: Roster
     join_tokens: JoinTokens
     shared_records: Sequence[SharedRecords[Any]] = ()
+    clone_guard: CloneGuard | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,10 +99,12 @@ class SwimDriver:
         self, context: SyncContext, identity: NodeIdentity, settings: MembershipConfig, on_effect: OnEffect
     ) -> None:
         """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
+        self._context = context
         self._identity = identity
         self._settings = settings
         self._is_offline = settings.follows_network and is_loopback(settings.advertise or "")
         self._roster = identity.roster
+        self._guard = identity.clone_guard
         self._on_effect = on_effect
         self._rng = random.Random()
         self._contacts_path = settings.data_dir / CONTACTS_FILE
@@ -119,6 +124,7 @@ class SwimDriver:
             me=lambda: self._own,
             rng=self._rng,
             on_met=self._on_join_accepted,
+            on_own_id=self._guard.suspect_address if self._guard else lambda _: None,
         )
         exchange = RosterExchange(
             self._roster, identity.join_tokens, identity.ring, self._get_live_boot, identity.shared_records
@@ -154,6 +160,8 @@ class SwimDriver:
         self.refusing: frozenset[NodeId] = frozenset()
 
     def start(self) -> None:
+        if self._guard:
+            self._guard.address = self.join_address
         self._unsubscribe = self._roster.subscribe(self._on_roster_changed)
         self._roster.merge_entries([self._own])
         self._apply_revocations(self._roster.view.entries)
@@ -164,6 +172,7 @@ class SwimDriver:
                 on_joined=self._on_node_admitted,
                 on_redeemed=self._on_token_redeemed,
                 save=self._save_records,
+                answer_challenge=self._answer_challenge,
             )
         )
         self._identity.ring.subscribe(self._on_key_changed)
@@ -193,7 +202,7 @@ class SwimDriver:
                 case Changed():
                     self._on_member_changed(effect)
                 case Conflict():
-                    self._on_effect(effect)
+                    self._on_conflict(effect)
                 case Left():
                     self.left.set()
                 case _:
@@ -234,6 +243,27 @@ class SwimDriver:
                 await asyncio.to_thread(self._save_contacts_and_records, self._swim.list_contacts())
             except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
                 log.warning("cannot save contacts and roster", error=str(error))
+
+    async def watch_for_clones(self) -> None:
+        if self._guard:
+            await challenge_forever(
+                self._guard,
+                context=self._context,
+                keys=self._identity.keys,
+                ring=self._identity.ring,
+                list_members=lambda: self._list_peer_addresses() or list_join_addresses(self._roster),
+            )
+
+    def _answer_challenge(self, challenge: ProcessClaim) -> tuple[ProcessClaim | None, bytes]:
+        answer = self._guard.answer_challenge(challenge, read_boottime()) if self._guard else None
+        return answer, sign_answer(self._identity.keys.pair, challenge, answer)
+
+    def _on_conflict(self, conflict: Conflict) -> None:
+        if self._guard and conflict.id == self._identity.keys.id:
+            log.warning("the members know another process with the key of this node", boot=conflict.boot)
+            self._guard.on_conflict(conflict.boot)
+        else:
+            self._on_effect(conflict)
 
     def _open_sockets(self, context: SyncContext, settings: MembershipConfig, opening: contextlib.ExitStack) -> None:
         identity = self._identity
@@ -347,6 +377,8 @@ class SwimDriver:
         elif effect.before not in LIVE:
             self._new_member.set()
             self._sync.send_digest(member.id)
+            if self._guard:
+                self._guard.on_member_met()
 
     def _on_roster_changed(self, ids: frozenset[NodeId]) -> None:
         """Pass the change on from the thread that made it."""
@@ -394,10 +426,12 @@ class SwimDriver:
         self._join.switch_key()
         self._new_member.set()
 
+    def _list_peer_addresses(self) -> list[str]:
+        return [address for node in self._list_live_peers() if (address := self._swim.members[node].meta.join)]
+
     def _list_join_addresses(self) -> list[str]:
         """Return this node's join socket, and a few others in case it cannot be reached when a token is used."""
-        live = [self._swim.members[node].meta.join for node in self._list_live_peers()]
-        return [self.join_address, *filter(None, live), *self.list_alternate_addresses()][:TOKEN_ADDRESSES]
+        return [self.join_address, *self._list_peer_addresses(), *self.list_alternate_addresses()][:TOKEN_ADDRESSES]
 
     def _on_join_accepted(self, answer: JoinResult) -> None:
         try:

@@ -23,6 +23,7 @@ from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta, describe_incompatible_members
 from gossip.versions import OLDEST_PROTOCOL
+from node.address import get_host
 from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
 from node.core.machine import Core
@@ -33,6 +34,8 @@ from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint
 from node.execution.host.secrets import Secrets
 from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
 from node.logs import get_logger
+from node.membership.clone_guard import CloneGuard
+from node.membership.clones import ORIGINAL_FILE, describe_clone, save_addresses
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot
@@ -428,14 +431,21 @@ def _extract_program_names(plugins: frozenset[str]) -> frozenset[str]:
 class StopConditions:
     """Stops the node if it must not continue. `failure`: the reason."""
 
-    def __init__(self, core: Core, data_dir: Path) -> None:
+    def __init__(self, core: Core, data_dir: Path, guard: CloneGuard | None = None) -> None:
         self._core = core
         self._data_dir = data_dir
+        self._guard = guard
         self.failure: str | None = None
 
     def should_stop(self, *, joining: bool) -> bool:
         """Check whether this node must stop. `joining`: if two nodes have no common protocol, the newcomer stops."""
-        if self._core.replicator.boot_reused:
+        guard = self._guard
+        if guard and guard.original:
+            save_addresses(self._data_dir / ORIGINAL_FILE, [guard.original])
+            self._stop_node(describe_clone(self._data_dir, "another node", get_host(guard.original)))
+        elif guard and guard.superseded_by:
+            self._on_boot_reused(Boot(guard.superseded_by))
+        elif self._core.replicator.boot_reused:
             self._on_boot_reused(self._core.boot)
         elif joining:
             others = sorted(self._core.ownership.get_live_nodes() - {self._core.me})
@@ -464,8 +474,8 @@ class StopConditions:
             log.error("cannot save the boot; the next start needs a correct clock", error=str(error))
         self._stop_node(
             f"the mesh knows a later life of this node (boot {used}): its data directory was restored from a "
-            "backup while its clock is behind, or another node runs with a copy of it. This node has stopped; "
-            "correct the clock, stop the copy, and start it again"
+            "backup while its clock is behind, or it is a copy of a running node's. This node has stopped. After a "
+            "restore, correct the clock and start it again. Give a copy an empty --data-dir, and --join or --key-file"
         )
 
     def _stop_node(self, reason: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 from node.security.roster import ROSTER_FILE, Roster
 from tests import waiting
 from tests.scenarios.mesh import BANNER, Node, fetch_task, submit_task, wait_until
-from tests.scenarios.net import NetMesh
+from tests.scenarios.net import DROP, NetMesh
 from tests.scenarios.rights import needs_networks
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
@@ -51,6 +51,15 @@ def mesh(tmp_path: Path) -> Iterator[NetMesh]:
 
 async def run_on_host(node: Node, script: str) -> None:
     await asyncio.to_thread(subprocess.run, [*node.place.wrap, "sh", "-ec", script], check=True)
+
+
+def copy_node(mesh: NetMesh, original: Node) -> Node:
+    clone = WildcardNode("c", mesh.folder, mesh.config, mesh.make_setup("c"))
+    mesh.nodes.append(clone)
+    original.send_signal(signal.SIGSTOP)
+    shutil.copytree(original.data, clone.data, ignore=shutil.ignore_patterns("*.sock"))
+    original.send_signal(signal.SIGCONT)
+    return clone
 
 
 async def wait_for_shared_network(mesh: NetMesh) -> None:
@@ -114,11 +123,7 @@ async def test_a_copy_of_a_data_directory_starts_only_after_its_original_has_die
     await b.start("--join", a.token)
     await mesh.wait_until_ready()
     await waiting.wait_until(lambda: len(Roster.load(b.data / ROSTER_FILE).list_entries()) == 2)
-    clone = WildcardNode("c", mesh.folder, mesh.config, mesh.make_setup("c"))
-    mesh.nodes.append(clone)
-    b.send_signal(signal.SIGSTOP)
-    shutil.copytree(b.data, clone.data, ignore=shutil.ignore_patterns("*.sock"))
-    b.send_signal(signal.SIGCONT)
+    clone = copy_node(mesh, b)
     refusal = f"of the node b, which is running at {b.place.host}:8701"
 
     code, stderr = await clone.start_and_fail()
@@ -137,3 +142,60 @@ async def test_a_copy_of_a_data_directory_starts_only_after_its_original_has_die
     await clone.start()
     assert clone.id == b.id
     await mesh.wait_until_ready([a, clone])
+
+
+async def wait_for_clone_to_stop(clone: Node) -> None:
+    async def has_printed_remedy() -> bool:
+        return "an empty --data-dir" in clone.log.read_text()
+
+    await wait_until(has_printed_remedy, "the clone says what to do", 180)
+    assert await clone.wait_for_exit() == 1
+    assert "leaving the mesh" not in clone.log.read_text()
+
+
+@pytest.mark.parametrize("meets_original", [pytest.param(True, marks=pytest.mark.core), False])
+async def test_the_original_takes_its_place_back_from_a_clone(mesh: NetMesh, meets_original: bool) -> None:
+    a, b = mesh.nodes
+    await a.start("--no-mdns")
+    await b.start("--no-mdns", "--join", a.token)
+    await mesh.wait_until_ready()
+    await waiting.wait_until(lambda: len(Roster.load(b.data / ROSTER_FILE).list_entries()) == 2)
+    clone = copy_node(mesh, b)
+    mesh.net.cut("b", "ac")
+    await clone.start("--no-mdns")
+    await waiting.wait_until(lambda: "node=c " in a.log.read_text())
+
+    if meets_original:
+        mesh.net.heal()
+    else:
+        for name in "ab":
+            mesh.net.run_iptables(name, "-D", "INPUT", "1")
+    await wait_for_clone_to_stop(clone)
+    await waiting.wait_until(lambda: len(BANNER.findall(b.log.read_text())) > 1)
+    await mesh.wait_until_ready([a, b])
+    task = await wait_until(lambda: submit_task(a, YEARLY_TASK, durability=2), "both nodes store a task")
+    assert (await fetch_task(b, task.id)).id == task.id
+    assert "state=left" not in a.log.read_text()
+
+
+@pytest.mark.parametrize("original_moves", [False, True])
+async def test_the_clone_of_a_lone_node_stops_when_they_meet(mesh: NetMesh, original_moves: bool) -> None:
+    """An original that moves has the later boot, and only its advert tells where it is."""
+    a = mesh.nodes[0]
+    flags = () if original_moves else ("--no-mdns",)
+    await a.start(*flags)
+    await waiting.wait_until(lambda: any(entry.join for entry in Roster.load(a.data / ROSTER_FILE).list_entries()))
+    clone = copy_node(mesh, a)
+    for name in "ac":
+        mesh.net.run_iptables(name, "-A", "INPUT", "-p", "tcp", "--dport", "8701:8703", *DROP)
+    await clone.start(*flags)
+    if original_moves:
+        mesh.net.change_address("a")
+        await waiting.wait_until(lambda: len(BANNER.findall(a.log.read_text())) > 1)
+    mesh.net.heal()
+    await wait_for_clone_to_stop(clone)
+
+    code, stderr = await clone.start_and_fail()
+    assert code == 2
+    assert f"of the node a, which is running at {mesh.net.get_address('a')}:8701" in stderr
+    assert len(BANNER.findall(a.log.read_text())) == 1 + original_moves

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import secrets
 import time
 from pathlib import Path
 
@@ -9,6 +10,8 @@ from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState, Meta
 from gossip.versions import PROTOCOL
+from node.clock import read_boottime
+from node.membership.clone_guard import CloneGuard
 from node.membership.membership import Membership
 from node.membership.swim_driver import MembershipConfig, NodeIdentity
 from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokens
@@ -32,6 +35,7 @@ class MembershipNode:
         self.join_tokens = JoinTokens.load(home / JOIN_TOKENS_FILE, time.time())
         self.changes: list[tuple[NodeId, MemberState | None, MemberState]] = []
         self.conflicts: list[object] = []
+        self.guard = CloneGuard(nonce=secrets.randbits(63), boot=self.boot, online_since=read_boottime())
         self._stack = contextlib.ExitStack()
         context = self._stack.enter_context(open_gated_context(self.roster))
         self.membership = Membership(
@@ -42,6 +46,7 @@ class MembershipNode:
                 ring=self.ring,
                 roster=self.roster,
                 join_tokens=self.join_tokens,
+                clone_guard=self.guard,
             ),
             MembershipConfig(
                 bind=bind,

@@ -53,6 +53,20 @@ async def test_the_search_finds_advertised_nodes(service: str) -> None:
         assert await discover_nodes(10.0, service) == [me]
 
 
+async def test_an_advert_is_announced_again(service: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mdns, "PROPOSE_INTERVAL", 0.05)
+    announced: list[ServiceInfo] = []
+    update_service = AsyncZeroconf.async_update_service
+
+    async def record_update(zeroconf: AsyncZeroconf, info: ServiceInfo) -> None:
+        await update_service(zeroconf, info)
+        announced.append(info)
+
+    monkeypatch.setattr(AsyncZeroconf, "async_update_service", record_update)
+    async with advertise_node("a", MdnsAdvert("one", "", "127.0.0.1:1"), service):
+        await wait_until(lambda: len(announced) > 1)
+
+
 async def test_a_search_without_nodes_is_empty() -> None:
     assert await discover_nodes(0.2, f"_ct-{secrets.token_hex(4)}._tcp.local.") == []
 

@@ -166,6 +166,7 @@ async def test_a_node_that_restarts_on_a_new_port_rejoins(mesh: MembershipMesh) 
         assert node.membership.get_members()[after.id].address == after.membership.address
     await wait_until(lambda: all(get_roster_boot(node, after) == after.boot for node in (first, other)))
     assert not first.conflicts
+    assert not any(node.guard.conflicting_boot or node.guard.has_result for node in (first, after))
 
 
 def get_roster_boot(node: MembershipNode, other: MembershipNode) -> int | None:
