@@ -74,6 +74,7 @@ class SimNode:
     ) -> None:
         self.name = NodeId(name)
         self.address = f"{name}:1"
+        self.host = name
         self.clock, self.network, self.sink = clock, network, sink
         self.rng = random.Random(f"{seed}:{name}")
         self.config, self.gossip_config = config, gossip
@@ -162,7 +163,7 @@ class SimNode:
         self.compactor.start()
         self.core.start(self.now, self.wall)
         self._tick_compactor()
-        self.network.register(self.name, self._on_packet)
+        self.network.register(self.host, self._on_packet)
         for contact in contacts:
             self._handle_gossip_event(Contact(*contact))
         self._ready_at = self.now + 5.0
@@ -174,8 +175,12 @@ class SimNode:
         self.up = False
         self.life += 1
         self.disk.content.contacts = [(str(a), b) for a, b in self.swim.list_contacts()]
-        self.network.unregister(self.name)
+        self.network.unregister(self.host)
         self.disk.crash()
+
+    def _on_conflict(self, boot: int) -> None:
+        if boot > self.boot:
+            self._call_later(0.0, functools.partial(self._on_boot_reused, boot))
 
     def _on_boot_reused(self, boot: int) -> None:
         """The mesh knows a later life, as the clock was set back: it stops, and is started again above that."""
@@ -292,14 +297,14 @@ class SimNode:
         for effect in self.swim.handle(event, self.now):  # type: ignore[arg-type]
             match effect:
                 case Gossip():
-                    self.network.send(self.name, effect.to, b"g" + effect.payload)
+                    self._transmit(effect.to, b"g" + effect.payload, effect.address)
                 case Changed():
                     changed = True
                     self._watcher.on_member_changed(self, effect.member)
                 case Conflict():
                     self.hits["key seen twice"] += 1
-                    if effect.id == self.name and effect.boot > self.boot:
-                        self._call_later(0.0, functools.partial(self._on_boot_reused, effect.boot))
+                    if effect.id == self.name:
+                        self._on_conflict(effect.boot)
                 case _:
                     pass
         if changed:
@@ -347,7 +352,10 @@ class SimNode:
     # ---- effects
 
     def send(self, to: NodeId, message: messages.ReplicaMessage) -> None:
-        self.network.send(self.name, to, b"m" + messages.encode_message(message))
+        self._transmit(to, b"m" + messages.encode_message(message))
+
+    def _transmit(self, to: NodeId, payload: bytes, address: str = "") -> None:
+        self.network.send(self.host, to, payload)
 
     def flush(self) -> None:
         for effect in self.core.flush():

@@ -12,7 +12,7 @@ from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
 from node.tuning import freeze_loaded_objects, tune_interpreter
-from tests.sim import conflicts, coverage
+from tests.sim import clones, conflicts, coverage
 from tests.sim.world import World
 
 
@@ -33,6 +33,8 @@ def simulate_world(
     failure = None
     try:
         world.run()
+        if seed % clones.ONE_IN == clones.SEED_REMAINDER:
+            world.hits += clones.simulate_clones(seed)
         if seed % conflicts.ONE_IN == conflicts.SEED_REMAINDER:
             world.hits += conflicts.simulate_conflicts(seed)
     except Exception as error:  # noqa: BLE001 -- a crash of the code under test is a finding like any other

@@ -62,6 +62,7 @@ class World:
     pausing: float = 0.08
     counted: bool = True
     logged: bool = False
+    node_class: type[SimNode] = SimNode
 
     def __post_init__(self) -> None:
         self.rng = random.Random(self.seed)
@@ -78,7 +79,7 @@ class World:
             slots=self.slots, concurrency=4, far_interval=1.0, ownership=OWNERSHIP, leases=LeaseConfig.local()
         )
         self.members = [
-            SimNode(
+            self.node_class(
                 f"{number:016x}", self.clock, self.network, self.sink, self.seed,
                 config=structs.replace(config, region=self.regions[number % len(self.regions)]),
                 gossip=self.gossip, watcher=self.watch, hits=self.hits,
