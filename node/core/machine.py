@@ -268,7 +268,7 @@ class Core:
             case messages.Rates(rates, token):
                 self.executor.update_rates(rates, token)
             case messages.Reports(reports, credit):
-                self.steward.leasing.credit[sender] = Credit(*credit)
+                self.steward.handle_credit(sender, Credit(*credit))
                 self.steward.handle_reports(sender, reports)
             case messages.BundleSucceeded():
                 self.steward.handle_bundle_success(sender, message)

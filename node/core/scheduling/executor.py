@@ -9,6 +9,9 @@ a shard. Solo jobs may be tiny, so the node takes as many as it can do in `PREFE
 recent mean duration. That keeps it busy, and a pause still acts quickly. Jobs that publish also count as short jobs. So
 a result is published even while long jobs that wait for their rate limits take all other places.
 
+Past durations say nothing about the next URL, and a job that has started cannot move without repeating its request. So
+`concurrency` also limits the short jobs that may wait. The rest stays in the steward's queue, for any node.
+
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
 alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.
 """
@@ -31,12 +34,16 @@ from state.replication.messages import Send
 PREFETCH_SECONDS = 0.1
 """Seconds of work that is leased ahead. Longer: fewer messages, but pause and priority act later."""
 MAX_SHORT_JOBS = 2000
+SMALL_LEASE = 16
+"""The most jobs in one lease, unless they have proved quick. A worker opens as many connections to one host."""
 QUICK_JOB_SECONDS = 0.0005
 """Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
 QUICK_PERIOD = 1.0
 """Seconds for which the next jobs are assumed to be quick too, unless a bundle is dissolved."""
 SHORT_KINDS = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
+CONTINUOUS_OPTION = b'"idle_timeout":"never"'
+"""Marks the canonical spec of a task that never ends. Decoding each spec would slow down small tasks."""
 RESEND_INTERVAL = 1.0
 """Seconds until an unconfirmed final report is sent again."""
 MAX_RESENDS_PER_TICK = 500
@@ -122,6 +129,10 @@ class Executor:
         """Like `_unacked_reports`, for members of bundles."""
         self._quick_until = -math.inf
         self._short_jobs = 0
+        self._continuous_jobs = 0
+        """Short jobs that never end. No job should queue behind them."""
+        self._credit_due: set[NodeId] = set()
+        """Stewards that have leased jobs and have not been told the new credit yet."""
         self._mean_seconds = PREFETCH_SECONDS / concurrency
         self._outbox: dict[NodeId, list[JobReport]] = {}
         self._effects: list[Effect] = []
@@ -159,9 +170,34 @@ class Executor:
         prefetched = int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))
         depth = min(MAX_SHORT_JOBS, max(self.concurrency, prefetched))
         long = self.running_count - self._short_jobs
+        if self._short_jobs >= self.concurrency and not self.count_free_places():
+            depth = 0
         return Credit(max(0, depth - self._short_jobs), max(0, self.concurrency - long))
 
+    def count_waiting_jobs(self) -> int:
+        """Count the short jobs that may wait for a server. A large bundle is dissolved as soon as a member waits."""
+        count = self._short_jobs - self._continuous_jobs
+        for bundle in self._bundles:
+            if len(bundle.specs) > SMALL_LEASE:
+                count -= len(self._bundles[bundle].members)
+        return count
+
+    def count_free_places(self) -> int:
+        """Count how many more jobs that may wait this node would take."""
+        return max(0, max(self.concurrency, SMALL_LEASE) - self.count_waiting_jobs())
+
+    def compute_credit_share(self) -> Credit:
+        """Return the credit that each other steward gets."""
+        short, long = self.compute_credit()
+        if self.count_waiting_jobs():
+            short = min(short, self.count_free_places())
+        stewards = len(self._peers) + 1
+        # Rounded up, so that an idle node with many peers does not report to each that it has no room.
+        return Credit(-(-short // stewards), -(-long // stewards))
+
     def accept_jobs(self, owner: NodeId, jobs: Jobs, now: float) -> None:
+        if owner != self.me:
+            self._credit_due.add(owner)
         if isinstance(jobs, JobBundle) and self._accept_bundle(owner, jobs, now):
             return
         for job in jobs:
@@ -180,6 +216,7 @@ class Executor:
             self._unacked_reports.pop(job.key, None)
             self._leases[job.key] = _JobLease(job, owner, now)
             self._short_jobs += job.key.kind in SHORT_KINDS
+            self._continuous_jobs += job.key.kind == "solo" and CONTINUOUS_OPTION in job.spec
             if job.pause:
                 self.permits.add(job, owner, now)
             else:
@@ -217,6 +254,7 @@ class Executor:
         for key in sorted(lease.members) if keys is None else keys:
             lease.members.remove(key)
             self._leases[key] = _JobLease(bundle.build_job(key), lease.owner, lease.at)
+            self._continuous_jobs += CONTINUOUS_OPTION in bundle.specs[key]
         if not lease.members:
             del self._bundles[bundle]
 
@@ -277,6 +315,7 @@ class Executor:
             self.permits.remove(report.key)
             self._short_jobs -= report.key.kind in SHORT_KINDS
             if report.key.kind == "solo":
+                self._continuous_jobs -= CONTINUOUS_OPTION in lease.job.spec
                 self._record_duration(report.seconds)
             self._unacked_reports[report.key] = (report, lease.owner, now + RESEND_INTERVAL)
         self._queue_report(lease.owner, report)
@@ -344,6 +383,8 @@ class Executor:
             if isinstance(effect, StopJob):
                 self._leases[effect.key].stopping = True
             self._effects.append(effect)
+        for owner in sorted(self._credit_due):  # not for each lease, which would grant the same places many times
+            self._outbox.setdefault(owner, [])
         if now >= self._next_resend_at:
             self._resend_reports(now)
         if now >= self._next_holding:
@@ -404,12 +445,10 @@ class Executor:
         self._start_queued_jobs()
         local = self._outbox.pop(self.me, [])
         if self._outbox:
-            credit = self.compute_credit()
-            stewards = len(self._peers) + 1
-            # Rounded up, so that an idle node with many peers does not report to each that it has no room.
-            share = Credit(-(-credit.short // stewards), -(-credit.long // stewards))
+            share = self.compute_credit_share()
             for owner, reports in self._outbox.items():
                 self._effects.append(Send(owner, messages.Reports(reports, share)))
+            self._credit_due.difference_update(self._outbox)
             self._outbox.clear()
         effects = self._effects
         self._effects = []

@@ -9,6 +9,9 @@ are written to the ledger. Then it is offered. If that takes too long, the slot 
 leased again until it moves. That costs only time: the sink's compare-and-set protects the data.
 
 Tasks in bulk groups do not count. A job that lasts for a second reports its progress, and so leaves its group.
+
+A solo job without a position would have to repeat its request. So a slot that moves only to even out the mesh, as after
+a join, stays until it has no such job. The new node gets its share of the slot's jobs meanwhile.
 """
 
 import math
@@ -17,6 +20,7 @@ from collections.abc import Mapping
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.state import SchedulerState
 from state.replication.messages import Send
@@ -25,6 +29,8 @@ MAX_HANDOVER_SLOTS = 256
 """Slots offered to one node at once."""
 MAX_CLOSING_SECONDS = 10.0
 """Seconds for which a slot waits for its jobs to commit and for its successor. Its tasks stand still meanwhile."""
+MAX_REQUEST_SECONDS = 60.0
+"""Seconds for which one solo job without a position can keep its slot here. It may be a stream that never ends."""
 
 
 class Handovers:
@@ -46,7 +52,7 @@ class Handovers:
         successors = {}
         for slot in sorted(scheduler.owned_slots):
             node = scheduler.ownership.find_successor(slot, scheduler.now)
-            if node is not None and scheduler.can_take_over_slot(slot, node):
+            if node is not None and scheduler.can_take_over_slot(slot, node) and not self._should_postpone(slot):
                 successors[slot] = node
                 self._stop_jobs(slot, MAX_CLOSING_SECONDS)
             elif node is None and not (scheduler.ownership.leaving and scheduler.is_slot_closing(slot)):
@@ -82,9 +88,27 @@ class Handovers:
                 offers[node].append(slot)
         self._scheduler.effects += [Send(node, messages.Handover(slots)) for node, slots in offers.items()]
 
-    def _stop_jobs(self, slot: int, grace: float) -> None:
-        """Close the slot if it has a run. A slot whose time is over does not close again."""
+    def _should_postpone(self, slot: int) -> bool:
+        """Check whether the slot may stay here, and a move would now repeat the work of a solo job."""
         scheduler = self._scheduler
+        if scheduler.is_slot_closing(slot) or scheduler.me not in scheduler.ownership.placement.get_replicas(slot):
+            return False
+        return any(group.leased or group.outcomes for group in self._list_bulk_groups(slot)) or any(
+            shard.position is None and scheduler.now < shard.leased_at + MAX_REQUEST_SECONDS
+            for key in scheduler.tasks.list_slot_keys(slot)
+            if (run := scheduler.tasks[key].run) is not None and run.solo
+            for shard in run.list_leased_shards()
+        )
+
+    def _list_bulk_groups(self, slot: int) -> list[BulkGroup]:
+        batches = self._scheduler.replicator.ensure_ledger(slot).batches
+        return [group for batch in batches for group in self._scheduler.bulk.get((slot, batch), ())]
+
+    def _stop_jobs(self, slot: int, grace: float) -> None:
+        """Close the slot if it has a run or queued tasks. A slot whose time is over does not close again."""
+        scheduler = self._scheduler
+        if any(group.pending for group in self._list_bulk_groups(slot)):
+            scheduler.closing_slots.setdefault(slot, scheduler.now + grace)
         for key in scheduler.tasks.list_slot_keys(slot):
             if scheduler.tasks[key].run is not None:
                 scheduler.closing_slots.setdefault(slot, scheduler.now + grace)

@@ -1,5 +1,6 @@
 """Leases waiting work to executors, and takes it back: by eligibility, credit and load."""
 
+import math
 from collections import Counter
 
 import msgspec
@@ -11,7 +12,7 @@ from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
-from node.core.scheduling.executor import Credit, Executor
+from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Executor
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun
@@ -50,6 +51,8 @@ STARVED_AFTER = 10.0
 """Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
+CREDIT_TIMEOUT = 0.5
+"""Seconds for which jobs are kept for a less busy node, until it answers its last lease with new credit."""
 NO_SINK_NODE = "none"
 """In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
 
@@ -62,6 +65,12 @@ class Leasing:
         self.node_facts: dict[NodeId, NodeFacts] = {}
         self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
         self.credit: dict[NodeId, Credit] = {}
+        self._announced: dict[NodeId, int] = {}
+        """The credit for short jobs that each node has last reported, before any of it was spent."""
+        self._credit_due: dict[NodeId, float] = {}
+        """Node that has not answered its last lease -> when `CREDIT_TIMEOUT` ends."""
+        self._awaits_credit = False
+        """The next short job is kept for such a node. It stays at the head of its queue."""
         self._executor = executor
         self._own_credit = Credit(0, 0)
         """The credit of this node's executor. `assign_jobs` reads it before each lease."""
@@ -232,6 +241,12 @@ class Leasing:
             for reasons, nodes in sorted(names.items())
         )
 
+    def update_credit(self, node: NodeId, credit: Credit) -> bool:
+        """Store what a node has reported. Returns whether it answers a small lease, and has room for the next."""
+        self.credit[node] = credit
+        self._announced[node] = credit.short
+        return self._credit_due.pop(node, None) is not None and credit.short > 0
+
     def _get_credit(self, node: NodeId) -> Credit:
         if node in self.node_facts and not self.node_facts[node].collects:
             return Credit(0, 0)
@@ -253,6 +268,41 @@ class Leasing:
             return self.scheduler.me
         return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
 
+    def _pick_least_busy_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
+        """Pick a node for jobs that may wait. This node takes the first few, and more only if no other has more room.
+
+        Another node gets one small lease until it answers, because its credit may stem from quick jobs.
+        """
+        me = self.scheduler.me
+        now = self.scheduler.now
+        if self.credit and self._executor.count_waiting_jobs() >= SMALL_LEASE and me in eligible:
+            own = self._executor.compute_credit_share().short
+            less_busy = [node for node in eligible if self._announced.get(node, 0) > own]
+            if any(self._get_credit(node).short for node in less_busy):
+                eligible = less_busy
+            elif any(now < self._credit_due.get(node, now) for node in less_busy):
+                self._awaits_credit = True
+                return None
+        node = self._pick_short_job_node(eligible, speeds)
+        if node is not None and node != me:
+            short, long = self.credit[node]
+            share = max(MIN_BUNDLE_SIZE, self._executor.concurrency // len(self.credit))  # all stewards may lease now
+            self.credit[node] = Credit(min(short, share, SMALL_LEASE), long)
+            self._credit_due.setdefault(node, now + CREDIT_TIMEOUT)
+        return node
+
+    def _pick_step_node(self, nodes: list[NodeId]) -> NodeId:
+        """Pick this node for the first few plans. A plan may wait for a server too, and often runs the only shard."""
+        me = self.scheduler.me
+        if me in nodes and self._executor.concurrency - self._own_credit.long < SMALL_LEASE:
+            return me
+        return max((node for node in nodes if node != me), key=lambda node: self.credit[node].long, default=me)
+
+    def _has_proved_quick(self, needs: TaskRequirements) -> bool:
+        """Check whether tasks with these plugins have just succeeded without waiting, and no rate slows these down."""
+        bundled_at = self.scheduler.bundled_at.get(needs.plugins, -math.inf)
+        return self.scheduler.now < bundled_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
+
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
         eligible = self.list_eligible_nodes(task.needs)
         if task.is_unplaceable and eligible:
@@ -264,12 +314,13 @@ class Leasing:
             return planner if free > 0 else None
         speeds = task.get_node_speeds(shard)
         if task.is_short:
-            return self._pick_short_job_node(eligible, speeds)
+            pick = self._pick_short_job_node if task.is_urgent else self._pick_least_busy_node
+            return pick(eligible, speeds)
         nodes = [node for node in eligible if self._get_credit(node).long > 0]
         if not nodes:
             return None
         if task.run is not None and shard is task.run.step:
-            return self.scheduler.me if self.scheduler.me in nodes else nodes[0]
+            return self._pick_step_node(nodes)
         if shard.node in nodes:
             return shard.node
         if speeds is not None:
@@ -285,6 +336,7 @@ class Leasing:
             self._send_rates()
         self._loads = None
         self._still_parking = False
+        self._awaits_credit = False
         assigned = 0
         parked = self.scheduler.backlog.parked_count
         for _ in range(MAX_ITEMS_PER_PASS):
@@ -331,6 +383,8 @@ class Leasing:
         Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
         silly window syndrome of TCP (RFC 813).
         """
+        if self._awaits_credit:
+            return False
         if self._executor.has_quick_bundles(self.scheduler.now):
             return node_credits[0].short >= max(1, min(MAX_BULK_LEASE, self._executor.bundled_count))
         return any(credit.short > 0 for credit in node_credits)
@@ -368,12 +422,12 @@ class Leasing:
             self.scheduler.backlog.remove(item)
             if isinstance(item, LiveTask) and (retry_at := item.next_retry_time(self.scheduler.now)) is not None:
                 self.scheduler.schedule_wakeup(item, retry_at)
-        elif not assigned:
+        elif not assigned and not (self._awaits_credit and item.is_short):
             self.scheduler.backlog.park_item(item, is_unplaceable=isinstance(item, LiveTask) and item.is_unplaceable)
         return assigned
 
     def _assign_bulk_group(self, group: BulkGroup) -> int:
-        if not group.pending:
+        if not group.pending or (self.scheduler.closing_slots and self.scheduler.is_slot_closing(group.slot)):
             return 0
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
         task_group = ledger.batches[group.batch]
@@ -384,9 +438,13 @@ class Leasing:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
             eligible = self.list_eligible_nodes(group.needs)
-        if (node := self._pick_short_job_node(eligible)) is None:
+        is_quick = self._has_proved_quick(group.needs)
+        pick = self._pick_short_job_node if is_quick else self._pick_least_busy_node
+        if (node := pick(eligible)) is None:
             return 0
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
+        if not is_quick and node == self.scheduler.me:
+            max_jobs = min(SMALL_LEASE, self._executor.count_free_places()) or 1  # a starved tenant needs no place
         count = min(
             self._get_credit(node).short, 1 if is_split else max_jobs, self.scheduler.backlog.get_capacity(group.tenant)
         )
@@ -502,7 +560,8 @@ class Leasing:
 
     def on_node_lost(self, node: NodeId) -> None:
         """Queue the jobs of a node again after it died, left or was restarted."""
-        self.credit.pop(node, None)
+        for by_node in (self.credit, self._announced, self._credit_due):
+            by_node.pop(node, None)
         self._slot_leases.on_executor_lost(node, self.scheduler.now)
         for groups in self.scheduler.bulk.values():
             for group in groups:

@@ -167,6 +167,8 @@ class ResultRecorder:
             if leased := [index for index in others if index in group.leased]:
                 others = {index: key for index, key in others.items() if index not in group.leased}
                 self._record_bulk_success(group, leased, counts)
+                if group.needs is not None:
+                    self.scheduler.bundled_at[group.needs.plugins] = self.scheduler.now
         for key in others.values():
             self.handle_report(sender, JobReport(key=key, state="done", token=token, counts=counts))
 

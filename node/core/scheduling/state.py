@@ -72,6 +72,8 @@ class SchedulerState:
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
         self._released_slots: set[int] = set()
+        self.bundled_at: dict[frozenset[str], float] = {}
+        """The plugins of a task -> when such tasks last succeeded in a bundle, and so without waiting."""
         self.closing_slots: dict[int, float] = {}
         """Slot -> until when none of its shards is leased, because the slot is about to be handed over."""
         self.tasks = LiveTaskIndex()

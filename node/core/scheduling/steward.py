@@ -9,7 +9,7 @@ from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
-from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
+from node.core.scheduling.executor import FINAL_REPORT_STATES, Credit, Executor
 from node.core.scheduling.handover import Handovers
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
@@ -161,8 +161,15 @@ class Steward:
         if is_single_batch([key.task for key in success.keys]):
             self.results.handle_bundle_success(sender, success)
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(success.keys)))
-            delay = UNPARK_DELAY_PER_ITEM * self.scheduler.backlog.parked_count
-            self._next_unpark = min(self._next_unpark, self.scheduler.now + delay)
+            self._expedite_unparking()
+
+    def handle_credit(self, sender: NodeId, credit: Credit) -> None:
+        if self.leasing.update_credit(sender, credit):
+            self._expedite_unparking()
+
+    def _expedite_unparking(self) -> None:
+        delay = UNPARK_DELAY_PER_ITEM * self.scheduler.backlog.parked_count
+        self._next_unpark = min(self._next_unpark, self.scheduler.now + delay)
 
     def on_write_settled(self, write_id: int, level: int) -> None:
         """Continue the runs whose plan is on disk. `level`: the number of disks that hold the write; 0 if the disk

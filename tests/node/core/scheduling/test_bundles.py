@@ -85,9 +85,11 @@ def test_a_bundle_that_is_leased_again_runs_once(desk: CoreHarness) -> None:
 
 
 def test_little_free_credit_starts_no_small_bundle(desk: CoreHarness) -> None:
+    report_success(desk, *submit_bundle(desk))
+    desk.bundles.clear()
     desk.core.executor._mean_seconds = 0.0
     desk.submit(*[make_spec()] * 3000)
-    desk.advance(1.0)
+    desk.advance(0.5)
     keys = list(desk.bundles[0].specs)
     for finished, bundles in ((keys[:100], 4), (keys[100:], 5)):
         desk.core.handle_runner_reports(

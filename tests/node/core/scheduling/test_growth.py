@@ -47,7 +47,7 @@ def test_the_cost_per_shard_does_not_grow_with_the_shard_count() -> None:
 
 def test_a_restarted_node_takes_up_its_tasks_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steward, "MAX_ADOPTED_PER_TICK", 1)
-    before, desk = CoreHarness(), CoreHarness(boot=2)
+    before, desk = CoreHarness(), CoreHarness(boot=2, concurrency=64)
     before.set_members()
     tasks = {task for _ in range(12) for task in before.submit(make_spec(), make_spec(), make_spec("many"))}
     for data in before.log.values():

@@ -160,6 +160,7 @@ def test_an_executor_presumed_dead_stops_jobs_that_others_run(kind: str, tasks: 
     """
     desks = make_mesh("a", "b", "c")
     for desk in desks:
+        desk.core.executor.concurrency = max(8, 2 * tasks)  # two nodes have room for all
         desk.submit(*[make_spec(kind)] * tasks)
     deliver_messages(*desks)
     for desk in desks:

@@ -36,8 +36,8 @@ def test_a_bulk_task_that_takes_long_turns_single_and_shows_its_progress(desk: C
 def test_bulk_tasks_end_with_one_event_each_or_one_batch_event(desk: CoreHarness, count: int, kinds: set[str]) -> None:
     tasks = desk.submit(*[make_spec("solo")] * count, tenant="t")
     desk.notices.clear()
-    for job in desk.find_jobs("solo"):
-        desk.end_job(job)
+    while jobs := desk.find_jobs("solo"):
+        desk.end_job(jobs[0])
     desk.advance()
     assert {notice.kind for notice in desk.notices} == kinds
     assert {(notice.data["state"], notice.data["tenant"]) for notice in desk.notices} == {("succeeded", "t")}

@@ -1,0 +1,89 @@
+"""Jobs that may wait are spread over the nodes, and none is started twice for it."""
+
+import msgspec
+import pytest
+
+from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
+from tests.node.core.scheduling.test_bundles import report_success
+
+
+def add_nodes(desks: list[CoreHarness], names: str) -> list[CoreHarness]:
+    desks = desks + [CoreHarness(name, concurrency=64, now=desks[0].now if desks else 100.0) for name in names]
+    for desk in desks:
+        desk.set_members(*(make_member(other.name) for other in desks))
+    advance_all(desks, 3.0)
+    return desks
+
+
+def end_all_jobs(desks: list[CoreHarness], seconds: float) -> None:
+    while any(desk.jobs for desk in desks):
+        for desk in desks:
+            for job in list(desk.jobs.values()):
+                desk.end_job(job, seconds=seconds)
+        advance_all(desks, 1.0)
+
+
+@pytest.mark.parametrize("earlier_seconds", [None, 0.0, 10.0])
+@pytest.mark.parametrize("singly", [False, True])
+def test_slow_jobs_are_spread_whatever_ran_before(earlier_seconds: float | None, singly: bool) -> None:
+    desks = add_nodes([], "abc")
+    if earlier_seconds is not None:
+        desks[0].submit(*[make_spec()] * 150)
+        advance_all(desks, 1.0)
+        end_all_jobs(desks, earlier_seconds)
+    for count in [1] * 90 if singly else [90]:
+        desks[0].submit(*[make_spec()] * count)
+        advance_all(desks, 0.01, pace=0.01)
+    advance_all(desks, 1.0)
+    counts = [len(desk.jobs) for desk in desks]
+    assert sum(counts) == 90
+    assert max(counts) <= 40
+
+
+def test_plans_are_spread() -> None:
+    desks = add_nodes([], "abc")
+    desks[0].submit(*[make_spec("many")] * 48)
+    advance_all(desks, 1.0)
+    assert [len(desk.jobs) for desk in desks] == [16] * 3
+
+
+def test_quick_bundles_prove_nothing_about_other_plugins() -> None:
+    (desk,) = add_nodes([], "a")
+    desk.submit(*[make_spec()] * 16)
+    report_success(desk, desk.bundles[0], list(desk.jobs))
+    desk.submit(*[make_spec(transform=[{"plugin": "t"}])] * 200)
+    assert desk.core.executor.running_count == 64
+
+
+@pytest.mark.parametrize("reports_progress", [False, True])
+def test_new_nodes_take_queued_jobs_and_interrupt_none(reports_progress: bool) -> None:
+    (first,) = add_nodes([], "a")
+    tasks = [task for _ in range(25) for task in first.submit(*[make_spec()] * 10)]
+    if reports_progress:
+        for job in first.find_jobs("solo"):
+            first.end_job(job, "progress")
+    desks = add_nodes([first], "bc")
+    advance_all(desks, 15.0, pace=0.5)
+    assert all(64 <= len(desk.jobs) <= 80 and not desk.stops for desk in desks)
+    end_all_jobs(desks, 18.0)
+    assert sorted(job.key.task for desk in desks for job in desk.started) == sorted(tasks)
+    advance_all(desks, 5.0, pace=0.5)
+    for slot in first.core.replicator.ledgers:
+        assert first.core.find_steward(slot) == first.core.ownership.placement.get_replicas(slot)[0]
+
+
+def test_silent_nodes_do_not_hold_up_the_queue() -> None:
+    steward, *_ = add_nodes([], "abc")
+    steward.core.steward.accept_handover(range(8))
+    steward.submit(*[make_spec()] * 200)
+    steward.advance(1.0)
+    assert len(steward.jobs) == 64
+
+
+def test_no_job_queues_behind_continuous_tasks() -> None:
+    (desk,) = add_nodes([], "a")
+    spec = msgspec.json.format(make_spec(source={"plugin": "solo", "idle_timeout": "never"}), indent=-1)
+    for _ in range(70):
+        desk.submit(spec)
+    desk.submit(*[make_spec()] * 70)
+    assert len(desk.jobs) == 70 + 64
