@@ -41,6 +41,7 @@ BENCHMARKS = {
     "site-growth": "the memory of a site and of its main mesh over 10,000 runs; takes 35 minutes",
     "sites": "CPU and bytes for a row that a site delivers, a slow link, and the reports of 1,000 sites",
     "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
+    "spread": "slow URLs on three hosts against one, idle traffic among 24 against 3, and empty tasks; needs root",
     "tenants": "what a token costs, and how tenants share three nodes",
     "warming": "how long a small run of a real tap takes, with and without preparation",
     "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and performance.md",
