@@ -126,7 +126,7 @@ class Reports(ReplicaMessage, frozen=True, array_like=True):
 
 
 class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
-    """Executor -> steward, every two seconds: the jobs of this steward that still run here. If a job was leased a
+    """Executor -> steward, every few seconds: the jobs of this steward that still run here. If a job was leased a
     while ago and is missing, the lease was lost on the way, and the steward leases the job again.
     """
 

@@ -49,6 +49,8 @@ RESEND_INTERVAL = 1.0
 MAX_RESENDS_PER_TICK = 500
 """Reports that one tick sends again: about 10 ms. Thousands are unconfirmed if a steward of bundles is late."""
 HOLDING_INTERVAL = 2.0
+MANY_PEERS = 8
+"""With so many peers, an idle node reports half as often. Its traffic grows with their number."""
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
 FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
@@ -387,7 +389,8 @@ class Executor:
             self._outbox.setdefault(owner, [])
         if now >= self._next_resend_at:
             self._resend_reports(now)
-        if now >= self._next_holding:
+        is_quiet = len(self._peers) >= MANY_PEERS and not self.active_count
+        if now >= self._next_holding + (HOLDING_INTERVAL if is_quiet else 0.0):
             self._next_holding = now + HOLDING_INTERVAL
             self._stop_orphaned_jobs()
             self._report_held_jobs(now)

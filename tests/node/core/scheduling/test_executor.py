@@ -246,6 +246,12 @@ def test_each_of_many_peers_has_room_for_one_job_while_there_is_any() -> None:
     assert _collect_credits(bench, 2 * HOLDING_INTERVAL) == dict.fromkeys(peers | {OLD}, Credit(0, 1))
 
 
+def test_an_idle_node_with_many_peers_reports_half_as_often() -> None:
+    bench = ExecutorHarness()
+    bench.executor.update_members(frozenset(NodeId(f"peer-{number}") for number in range(9)))
+    assert [len(_collect_credits(bench, turn * HOLDING_INTERVAL)) for turn in range(1, 5)] == [9, 0, 9, 0]
+
+
 def _collect_credits(bench: ExecutorHarness, now: float) -> dict[NodeId, Credit]:
     """Return the credit that this node announces to each peer."""
     bench.executor.tick(now)
