@@ -46,6 +46,7 @@ class Meta(msgspec.Struct, frozen=True):
     machine: nodes with the same value share a file system.
     plugins: hash of the plugin list.
     http, join: advertised addresses, "host:port".
+    stopping: whether it is handing over its data and its vote before it exits. None: its version cannot do that.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Meta(msgspec.Struct, frozen=True):
     join: str = ""
     reason: str = ""
     oldest: int = 1
+    stopping: bool | None = None
 
 
 class Member(msgspec.Struct, frozen=True):

@@ -170,7 +170,7 @@ async def _stop_node(app: "NodeApp") -> int:
         print(f"collect-node: {failure}.", file=sys.stderr)
         return 1
     print("leaving the mesh", flush=True)
-    await app.stop()
+    await app.stop(resign=True)
     return 0
 
 

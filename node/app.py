@@ -24,6 +24,7 @@ from node.api.auth import ApiToken
 from node.api.server import BoundApi, bind_http
 from node.clock import read_boottime
 from node.config.config import Config
+from node.core.departure import HANDOVER_TIMEOUT, find_pending_handover
 from node.core.protocol.effects import Notice
 from node.execution.host.roots import build_roots
 from node.files import DataDirectory
@@ -57,7 +58,7 @@ from plugins.registry import Registry
 log = get_logger(__name__)
 
 LEAVE_TIMEOUT = 2.0
-"""Seconds for an orderly leave."""
+"""Seconds for jobs to commit and for telling the members, together."""
 PROFILES: dict[str, Callable[[], SwimConfig]] = {
     "lan": SwimConfig.lan,
     "wan": SwimConfig.wan,
@@ -379,8 +380,11 @@ class NodeApp(LocalNode):
         peers = [get_host(member.address) for member in members if member.state in LIVE]
         return self._own_address.update_host(read_boottime(), network, peers=peers, admission=self.membership.admission)
 
-    async def stop(self, *, leave: bool = True) -> None:
-        """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once."""
+    async def stop(self, *, leave: bool = True, resign: bool = False) -> None:
+        """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once.
+
+        `resign`: also hand over the data and the vote, because the node may never return.
+        """
         if self._clone_guard and self._clone_guard.has_result:
             leave = False  # the id and its vote stay in use
         leave = leave and not self._stopping
@@ -393,5 +397,23 @@ class NodeApp(LocalNode):
             deadline = read_boottime() + LEAVE_TIMEOUT / 2
             while (self.core.executor.running_count or steward.handovers.is_waiting) and read_boottime() < deadline:
                 await asyncio.sleep(0.02)
+            if resign:
+                await self._hand_over_data_and_vote()
             await self.membership.leave_mesh(LEAVE_TIMEOUT / 2)
         await self._exit_stack.aclose()
+
+    async def _hand_over_data_and_vote(self) -> None:
+        if not (self._gate.alive and self.membership.alive):
+            return
+        self.core.copies.stopping = True
+        self.membership.set_meta(self.health.build_gossip_meta())
+        deadline = read_boottime() + HANDOVER_TIMEOUT
+        while (pending := find_pending_handover(self.core)) and read_boottime() < deadline:
+            await asyncio.sleep(CHECK_INTERVAL)
+        if pending:
+            log.warning(
+                "this node stops before its hand-over is complete, so keep its data directory",
+                remedy=f"to remove it for good, start it again and run `collect cluster drain {self.me}`",
+                slots_without_copies=pending.slots,
+                still_votes=pending.vote,
+            )

@@ -9,6 +9,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `scheduling/`: plans runs, leases their shards to nodes, records the results
 - `forecast/`: predicts the next run of a task, and finds unusual runs
 - `quorum/`: leases that need a majority of a slot's replicas
+- `departure`: what a stopping node waits for before it exits
 - `user_facts`: turns submits and other user requests into facts
 - `name_conflicts`: leaves one task running if several regions have accepted the same name
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors

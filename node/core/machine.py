@@ -188,7 +188,7 @@ class Core:
         members = self.ownership.members
         electorates = self.leases.electorates
         left = {node for node, member in members.items() if member.state is MemberState.LEFT}
-        peers = (members.keys() | (electorates.members - electorates.forgotten)) - left - {self.me}
+        peers = (members.keys() | (electorates.members - electorates.removed)) - left - {self.me}
         return self.replication_lag.measure_staleness(peers, now)
 
     # ---- events
@@ -238,11 +238,13 @@ class Core:
 
     def _compute_placement(self, members: Mapping[NodeId, Member], now: float) -> Placement:
         """Place the slots on live members, and on members that died recently, so that a restart moves no data.
-        Drained members have weight 0 and get no slots, unless no other live member is left.
+        Drained and stopping members get no slots, unless no other live member is left.
         """
         after = self.config.ownership.replace_after
         ranked = [
-            Candidate(member.id, member.meta.weight, member.meta.zone, member.meta.region)
+            Candidate(
+                member.id, 0.0 if member.meta.stopping else member.meta.weight, member.meta.zone, member.meta.region
+            )
             for member in members.values()
             if member.state in LIVE or (member.state is MemberState.DEAD and now < member.since + after)
         ]

@@ -318,6 +318,8 @@ class NodeHealth:
         """Return what gossip reports about this node."""
         node = self._config.node
         reason = self._fitness.reason if self.synced else "compares its state with its peers"
+        if self._core.copies.stopping:
+            reason = "it is stopping"
         return Meta(
             name=node.name,
             region=node.region,
@@ -330,6 +332,7 @@ class NodeHealth:
             reason=reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
             oldest=FORMAT_PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
+            stopping=self._core.copies.stopping,
         )
 
     @property
@@ -413,6 +416,8 @@ class NodeHealth:
         reasons = [] if self.synced else ["this node is comparing its state with its peers"]
         if obstacle := self.explain_disk_problem() or self._fitness.reason:
             reasons.append(obstacle)
+        if self._core.copies.stopping:
+            reasons.append("this node is stopping")
         return not reasons, reasons
 
     def require_disk_room(self) -> None:

@@ -122,6 +122,7 @@ class Locks:
             names = [members[node].meta.name if node in members else node for node in result.silent]
             silent = f"; no answer from {', '.join(names)}" if names else "; others asked at the same time"
             detail = f"a lock needs a majority of the replicas of its slot{silent}"
-            if not self._core.leases.live.issuperset(result.silent):
-                detail += "; if a node will not return: collect cluster drain NODE --forget"
+            for node, name in zip(result.silent, names, strict=True):
+                if node not in self._core.leases.live:
+                    detail += f"; if {name} will not return: `collect cluster drain {node} --forget`"
         return build_refusal(503, "no-majority", detail, retry_after=1.0)

@@ -32,6 +32,8 @@ MAX_QUERY_BACKOFF = 30.0
 """Longest pause, in seconds, between two queries to a node that does not answer. It may run an earlier version."""
 MAX_QUERY_SLOTS = 512
 """Slots in one query; about 64 KiB."""
+COPIES_BEFORE_STOP = 2
+"""Copies that a stopping node waits for. The other replicas usually have them, so a restart waits for no transfer."""
 
 HeadMap = Mapping[Writer, int]
 
@@ -54,6 +56,7 @@ class CopyTracker:
 
     def __init__(self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]) -> None:
         self.draining = False
+        self.stopping = False
         self._replicator = replicator
         self._ownership = ownership
         self._stewarded = stewarded
@@ -119,10 +122,11 @@ class CopyTracker:
         return self._target_copies[region]
 
     def should_fetch_slot(self, slot: int) -> bool:
-        """Return True if this node still fetches new data of the slot. A draining node does not, once the slot
-        has moved away.
+        """Return True if this node still fetches new data of the slot. A draining or stopping node does not, once
+        the slot has moved away.
         """
-        return not self.draining or self._me in self._placement.get_holders(slot) or self._stewarded(slot)
+        is_staying = not (self.draining or self.stopping)
+        return is_staying or self._me in self._placement.get_holders(slot) or self._stewarded(slot)
 
     # ---- events
 
@@ -176,7 +180,7 @@ class CopyTracker:
     def _iter_due_queries(self) -> Iterable[tuple[int, NodeId]]:
         """Yield the (slot, node) pairs that are still to be asked."""
         for slot in self._list_stray_slots():
-            if self.draining or self._stewarded(slot):
+            if self.draining or self.stopping or self._stewarded(slot):
                 yield from (
                     (slot, node)
                     for node in self._list_live_replicas(slot)
@@ -240,7 +244,7 @@ class CopyTracker:
     def _is_slot_replicated(self, slot: int) -> bool:
         """Return True if enough replicas have all data that is here."""
         copies = sum(self._is_replica_up_to_date(slot, node) for node in self._list_live_replicas(slot))
-        return copies >= max(1, self.get_target_copies(slot))
+        return copies >= max(1, self.get_target_copies(slot)) or (self.stopping and copies >= COPIES_BEFORE_STOP)
 
     def _is_replica_up_to_date(self, slot: int, node: NodeId) -> bool:
         confirmed_heads = self._confirmed.get(slot, {}).get(node)

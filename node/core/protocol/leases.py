@@ -1,5 +1,6 @@
 """Majority leases on the wire and on disk: requests, replies, and what a voter stores."""
 
+import enum
 from typing import Annotated
 
 import msgspec
@@ -13,6 +14,18 @@ ElectorateList = list[tuple[str, Weight, ZonePath]]
 """The members of an electorate: (node, weight, zone), sorted. The zone has `region/` before it if the region
 is not the default one.
 """
+
+
+class VoterStatus(enum.IntEnum):
+    """RESIGNING: the node stops, and offers its vote. RESIGNED: an electorate without it has taken over."""
+
+    STAYING = 0
+    RESIGNING = 1
+    RESIGNED = 2
+
+
+VoterStatuses = dict[str, tuple[int, VoterStatus]]
+"""Node -> its latest known boot, and its status in that boot."""
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -36,6 +49,7 @@ class ElectorateState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     maps: list[ElectorateList]
     settled: bool
     forgotten: list[str] = []
+    statuses: VoterStatuses = {}
 
 
 VoterRecord = Promise | ElectorateState

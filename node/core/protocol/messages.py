@@ -10,7 +10,7 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
-from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest
+from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
 from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
     ArchivedRows,
@@ -200,6 +200,7 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
     settled: bool
     forgotten: list[str] = []
     promises: list[Promise] = []
+    statuses: VoterStatuses = {}
 
 
 class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):

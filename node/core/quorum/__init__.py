@@ -5,6 +5,7 @@ Users and plugins take named locks.
 
 - `quorum`: one node's part in all leases; ties the files below together
 - `electorate`: which nodes vote, also while members change
+- `resignations`: which stopping nodes give up their vote
 - `voter`: what this node has promised and granted as a voter
 - `request`: one request to the voters, from the first question to its result
 - `holder`: the slot leases that this node holds as a steward
@@ -42,8 +43,8 @@ Electorates
 - The voters of a slot are its replicas in its home region. The copy in another region has no vote. If a region has no
   members at all, members of all regions replicate its slots and vote on them.
 - An electorate is a set of members with weights and zones. It determines the voters of every slot. A member leaves
-  the electorate when it is drained (weight 0), or when an operator forgets or revokes it. A dead or unreachable
-  member stays. So each side of a partition keeps counting the other side, however long the partition lasts.
+  the electorate when it is drained (weight 0), when it resigns, or when an operator forgets or revokes it. A dead or
+  unreachable member stays. So each side of a partition keeps counting the other side, however long the partition lasts.
 - A node adds a new electorate alongside the old ones. Each answer names the electorates that the voter knows. A request
   needs a majority in *each* electorate that any answer has named.
 - A node drops the old electorates when every member of all of them has confirmed the newest one and sent its
@@ -55,6 +56,17 @@ Electorates
 - A node that is new or has lost its file neither votes nor asks until it has heard from all other members. At least one
   of them must have voted before. If no member has ever voted, all begin when they have heard from each other and no new
   member has appeared for a while. The node that founds a mesh begins at once.
+
+Resignations
+- A node that announces `Meta.stopping` is *resigning*. All nodes add an electorate without it at once, if its region
+  keeps three voters. It exits when all members have dropped the old electorates.
+- If its vote is still needed, it exits as a voter, and leaves the electorate when another node joins. That change
+  needs no confirmation from it, unless the nodes that cannot confirm are a majority of some slot's voters. To judge
+  that, a node adopts the old electorates of others in which a resigning node votes.
+- A member that completes the change marks the node as *resigned*. Others then fetch its promises from that member.
+- A resigned node is not *forgotten*. Forgetting may lose promises, and names no boot: a node that returns with an old
+  list would take the vote from a node that has restarted since, and is only cut off.
+- `tests/sim/replacement.py` checks I3 while all hosts are replaced.
 
 Tasks that pause
 - A steward leases shards of a task with `on_partition = "pause"` only while it holds the slot's lease.

@@ -2,9 +2,11 @@
 
 import hashlib
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 
 from gossip.identity import NodeId
-from node.core.protocol.leases import ElectorateList, ElectorateState
+from node.core.protocol.leases import ElectorateList, ElectorateState, VoterStatuses
+from node.core.quorum.resignations import Resignations, choose_kept_voters
 from sharding.placement import Candidate, Placement
 from sharding.slots import DEFAULT_REGION, make_slot
 
@@ -34,9 +36,14 @@ class Electorate:
         """Check whether the slot's home region has no members, so that members of all regions vote."""
         return self._placement.is_region_empty(slot)
 
-    def iter_voter_sets(self) -> Iterable[tuple[NodeId, ...]]:
+    def has_majority_among(self, nodes: set[NodeId]) -> bool:
+        """Check whether these nodes are a majority of the voters of any slot."""
+        return bool(nodes & self.members) and any(2 * len(nodes & voters) > len(voters) for voters in self._voter_sets)
+
+    @cached_property
+    def _voter_sets(self) -> set[frozenset[NodeId]]:
         regions = {DEFAULT_REGION, *(candidate.region for candidate in self.candidates)}
-        return (self.get_voters(make_slot(region, n)) for region in sorted(regions) for n in range(self._slots))
+        return {frozenset(self.get_voters(make_slot(region, n))) for region in regions for n in range(self._slots)}
 
     def to_list(self) -> ElectorateList:
         return [(str(c.id), float(c.weight), _format_zone(c)) for c in self.candidates]
@@ -52,6 +59,10 @@ class Electorates:
         self.active: list[Electorate] = []
         self.settled = False
         self.forgotten: set[NodeId] = set()
+        self.resignations = Resignations()
+        self.accepts_resignations = True
+        """False while a member runs a version that would not follow them."""
+        self._alive: frozenset[NodeId] = frozenset()
         self._reported_members: dict[NodeId, Candidate] = {}
         self._acks: dict[NodeId, bool] = {}
         self.query_number = 0
@@ -59,8 +70,8 @@ class Electorates:
         newest electorate was added.
         """
         self._min_query_number = 0
-        self._wanted: tuple[Candidate, ...] = ()
-        self._wanted_since = 0.0
+        self._staying: list[Candidate] = []
+        self._stable_since = 0.0
 
     @property
     def version(self) -> bytes:
@@ -71,6 +82,15 @@ class Electorates:
     def members(self) -> frozenset[NodeId]:
         """The members of all electorates in force."""
         return frozenset(node for electorate in self.active for node in electorate.members)
+
+    @property
+    def newest_members(self) -> frozenset[NodeId]:
+        return self.active[-1].members if self.active else frozenset()
+
+    @property
+    def removed(self) -> set[NodeId]:
+        """The nodes that have lost their vote until they start again."""
+        return self.forgotten | self.resignations.resigned
 
     def count_voters(self, region: str) -> int:
         """Count the nodes that vote on a slot of the region, by the newest electorate."""
@@ -92,11 +112,11 @@ class Electorates:
         self.active = [self.build_electorate(plain) for plain in saved.maps]
         self.settled = saved.settled
         self.forgotten = {NodeId(node) for node in saved.forgotten}
+        self.resignations.merge_statuses(saved.statuses)
 
     def dump_state(self) -> ElectorateState:
-        return ElectorateState(
-            [electorate.to_list() for electorate in self.active], self.settled, sorted(self.forgotten)
-        )
+        maps = [electorate.to_list() for electorate in self.active]
+        return ElectorateState(maps, self.settled, sorted(self.forgotten), self.resignations.statuses)
 
     def bootstrap_mesh(self) -> bool:
         """Start a new mesh with this node as the only member. False if it knows an electorate already."""
@@ -111,24 +131,48 @@ class Electorates:
     def add_electorate_if_stable(
         self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float
     ) -> bool:
-        """Add a new electorate once the known members have been the same for `wait` seconds. Returns whether it did."""
+        """Add a new electorate once the known members have been the same for `wait` seconds. Returns whether it did.
+
+        There is no wait while a node is stopping, or if the newest electorate has a member that has resigned.
+        """
+        self._alive = alive
         self.forgotten -= alive
+        removed = self.removed
+        resigning = self.resignations.resigning
         candidates = {**self._reported_members, **present}
         if self.active:
             for candidate in self.active[-1].candidates:
                 candidates.setdefault(candidate.id, candidate)
-        wanted = tuple(sorted(c for c in candidates.values() if c.weight > 0 and c.id not in self.forgotten))
-        if wanted != self._wanted:
-            self._wanted = wanted
-            self._wanted_since = now
+        eligible = sorted(c for c in candidates.values() if c.weight > 0 and c.id not in removed)
+        staying = [candidate for candidate in eligible if candidate.id not in resigning]
+        if staying != self._staying:
+            self._staying = staying
+            self._stable_since = now
+        wanted = tuple(sorted(staying + self._list_kept_voters([c for c in eligible if c.id in resigning])))
+        if (self.accepts_resignations and resigning & alive) or self.resignations.resigned & self.newest_members:
+            wait = 0.0
         same = bool(self.active) and wanted == self.active[-1].candidates
-        full = len(self.active) >= MAX_ELECTORATES and not self.members - self.forgotten - {self.me} <= alive
-        if same or not wanted or now < self._wanted_since + wait or full:
+        full = len(self.active) >= MAX_ELECTORATES and not self.members - removed - {self.me} <= alive
+        if same or not wanted or now < self._stable_since + wait or full:
             return False
         self.active.append(Electorate(wanted, replicas=self._replicas, slots=self._slots))
+        self._discard_confirmations()
+        return True
+
+    def _list_kept_voters(self, resigning: list[Candidate]) -> list[Candidate]:
+        """Return the resigning nodes that belong in the next electorate. A new node begins with all of them, because
+        they may be the only nodes that have voted so far.
+        """
+        if not (resigning and self.active and self.accepts_resignations):
+            return resigning
+        if any(candidate.id not in self._alive for candidate in self._staying):  # no change could be confirmed
+            return [candidate for candidate in resigning if candidate.id in self.newest_members]
+        available = self.newest_members | self._alive
+        return choose_kept_voters(self._staying, [c for c in resigning if c.id in available], self._alive)
+
+    def _discard_confirmations(self) -> None:
         self._acks.clear()
         self._min_query_number = self.query_number + 1
-        return True
 
     # ---- giving up the old ones
 
@@ -137,6 +181,24 @@ class Electorates:
         self.forgotten.update(forgotten)
         for candidate in electorates[-1].candidates if electorates else ():
             self._reported_members.setdefault(candidate.id, candidate)
+
+    def merge_resignations(self, electorates: list[Electorate], statuses: VoterStatuses) -> bool:
+        """Learn from another node which nodes resign. `electorates`: those in which that node votes. Returns whether
+        anything is new.
+        """
+        unconfirmed = self.list_unconfirmed_members()
+        changed = self.resignations.merge_statuses(statuses)
+        if not self.resignations.resigned.isdisjoint(unconfirmed):
+            self._discard_confirmations()  # another member has got their promises, perhaps after it confirmed
+            if not self.settled:
+                self.active = []  # built from gossip, which does not say who has resigned
+        if self.needs_confirmation and self.has_same_newest_electorate(electorates):
+            for electorate in electorates:
+                is_known = any(electorate.version == known.version for known in self.active)
+                if not is_known and electorate.members & self.resignations.resigning:
+                    self.active.insert(0, electorate)
+                    changed = True
+        return changed
 
     def has_same_newest_electorate(self, electorates: list[Electorate]) -> bool:
         return bool(electorates and self.active) and electorates[-1].version == self.active[-1].version
@@ -148,7 +210,22 @@ class Electorates:
 
     def list_unconfirmed_members(self) -> list[NodeId]:
         """Return the members that have not confirmed the newest electorate yet."""
-        return sorted(self.members - self.forgotten - {self.me} - self._acks.keys())
+        return sorted(self.members - self.removed - {self.me} - self._acks.keys())
+
+    def find_awaited_members(self) -> set[NodeId]:
+        """Return the unconfirmed members, except for resigning nodes that are gone and whose promises others know."""
+        unconfirmed = set(self.list_unconfirmed_members())
+        gone = (unconfirmed & self.resignations.resigning) - self._alive - self.newest_members
+        if not gone:
+            return unconfirmed
+        answers = {**self._acks, self.me: self.settled}
+        without_file = {
+            node
+            for node, settled in answers.items()
+            if not settled and all(node in electorate.members for electorate in self.active)
+        }
+        unknown = gone | without_file | (self.removed - answers.keys())
+        return unconfirmed if self._has_majority_among(unknown) else unconfirmed - gone
 
     def try_drop_old_electorates(self, now: float, wait: float) -> bool:
         """Drop the old electorates if all members have confirmed the newest one. Returns whether it did.
@@ -156,13 +233,15 @@ class Electorates:
         A node that has never voted also needs a member that has. If there is none, it waits until the members have
         been the same for three times `wait` seconds.
         """
-        if not self.needs_confirmation or self.list_unconfirmed_members():
+        if not self.needs_confirmation or self.find_awaited_members():
             return False
-        early = not self._acks or now < self._wanted_since + 3 * wait
+        early = not self._acks or now < self._stable_since + 3 * wait
         if not self.settled and not any(self._acks.values()) and early:
             return False
         self.active = self.active[-1:]
         self.settled = True
+        if self.me in self.newest_members:  # only members are asked for the promises that they have collected
+            self.resignations.mark_resigned(self.resignations.resigning - self.newest_members)
         return True
 
     @property
@@ -170,11 +249,10 @@ class Electorates:
         """Whether a slot has lost a majority of its voters before they answered. Then the others may not know of a
         lease.
         """
-        lost = self.forgotten - self._acks.keys() - {self.me}
-        affected = [
-            voters for electorate in self.active if lost & electorate.members for voters in electorate.iter_voter_sets()
-        ]
-        return any(2 * len(lost.intersection(voters)) > len(voters) for voters in affected)
+        return self._has_majority_among(self.forgotten - self._acks.keys() - {self.me})
+
+    def _has_majority_among(self, nodes: set[NodeId]) -> bool:
+        return any(electorate.has_majority_among(nodes) for electorate in self.active)
 
 
 def _format_zone(candidate: Candidate) -> str:

@@ -10,7 +10,15 @@ from gossip.member import LIVE, Member, MemberState
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, SavePromises
 from node.core.protocol.jobs import JobKey
-from node.core.protocol.leases import LeaseToken, Promise, VoteReply, VoteRequest, VoterRecord, compute_lease_margin
+from node.core.protocol.leases import (
+    LeaseToken,
+    Promise,
+    VoteReply,
+    VoteRequest,
+    VoterRecord,
+    VoterStatus,
+    compute_lease_margin,
+)
 from node.core.quorum.electorate import Electorate, Electorates
 from node.core.quorum.holder import SlotLeases
 from node.core.quorum.request import ROUND_TIMEOUT, LeaseResult, VotingRound
@@ -21,6 +29,8 @@ from state.replication.messages import Send
 
 EXCHANGE_INTERVAL = 0.5
 """Seconds between two queries to members that have not confirmed the newest electorate."""
+POLL_NUMBER = -1
+"""The number of a query whose answer has no promises, and so is no confirmation."""
 FORGET_INTERVAL = 600.0
 FORGET_AFTER = 3600.0
 """Seconds between two searches for unused locks, and for which a lock must be unused to be forgotten."""
@@ -68,6 +78,11 @@ class QuorumLeases:
         self.boot = boot
         self.config = config
         self.electorates = Electorates(me, replicas=replicas, slots=slots)
+        self.electorates.resignations.merge_statuses({me: (boot, VoterStatus.STAYING)})
+        self._is_stopping = False
+        self._peer_versions: dict[NodeId, bytes] = {}
+        """The electorates that other nodes have reported since this node began to stop."""
+        self._asked_again: set[NodeId] = set()
         self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
         self.founded = founded
@@ -125,7 +140,18 @@ class QuorumLeases:
             for node, member in members.items()
         }
         self.forget_nodes(frozenset(n for n, m in members.items() if m.state is MemberState.LEFT and not m.meta.weight))
+        self._record_resignations(members)
         self._update_electorates()
+
+    def _record_resignations(self, members: Mapping[NodeId, Member]) -> None:
+        self._is_stopping = self.me in members and bool(members[self.me].meta.stopping)
+        self.electorates.accepts_resignations = all(members[node].meta.stopping is not None for node in self.live)
+        self._dirty |= self.electorates.resignations.merge_statuses(
+            {
+                node: (member.boot, VoterStatus.RESIGNING if member.meta.stopping else VoterStatus.STAYING)
+                for node, member in members.items()
+            }
+        )
 
     def forget_nodes(self, nodes: frozenset[NodeId]) -> None:
         """Take the vote from nodes that an operator has removed, or that were drained and have left. They get it back
@@ -147,6 +173,23 @@ class QuorumLeases:
         if self.me in electorates.active[-1].members or self.now < self._settled_at + 2 * EXCHANGE_INTERVAL:
             return True  # other nodes may still ask for its promises
         return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed_members())
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether this stopping node should wait for a change of electorate. It does not if an absent member blocks
+        the change.
+        """
+        electorates = self.electorates
+        if not (electorates.settled and electorates.accepts_resignations):
+            return False
+        if electorates.needs_confirmation:
+            return electorates.find_awaited_members() <= self.live
+        return electorates.members <= self.live and not self._is_electorate_agreed()
+
+    def _is_electorate_agreed(self) -> bool:
+        """Check whether all members have reported that only this node's newest electorate is in force."""
+        others = self.electorates.members - {self.me}
+        return all(self._peer_versions.get(node) == self.electorates.active[-1].version for node in others)
 
     def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
         self.now = now
@@ -184,7 +227,7 @@ class QuorumLeases:
         if now >= self._next_forget:
             self._next_forget = now + FORGET_INTERVAL
             self.voter.forget_idle_locks(now, FORGET_AFTER)
-        if self.electorates.needs_confirmation and now >= self._next_exchange:
+        if (self.electorates.needs_confirmation or self._is_stopping) and now >= self._next_exchange:
             self._next_exchange = now + EXCHANGE_INTERVAL
             self._query_electorates()
 
@@ -314,7 +357,7 @@ class QuorumLeases:
     def _settle_electorates(self) -> None:
         electorates = self.electorates
         had_settled = self.electorates.settled
-        confirmed = electorates.needs_confirmation and not electorates.list_unconfirmed_members()
+        confirmed = electorates.needs_confirmation and not electorates.find_awaited_members()
         majority_lost = confirmed and electorates.majority_forgotten
         if electorates.try_drop_old_electorates(self.now, self.config.stable_after):
             self._dirty = True
@@ -327,29 +370,46 @@ class QuorumLeases:
 
     def _query_electorates(self) -> None:
         self.electorates.query_number += 1
-        recipients = set(self.electorates.list_unconfirmed_members())
+        recipients = set(self.electorates.list_unconfirmed_members() if self.electorates.needs_confirmation else ())
         if not self.electorates.settled:  # a node without slots may have founded the mesh, and voted so far
             recipients.update(node for node in self.live - {self.me} if not self._present[node].weight)
         for node in sorted(recipients):
             self._replies.append(Send(node, self._build_sync_message(self.electorates.query_number, asks=True)))
+        if self._is_stopping or recipients & self.electorates.resignations.resigning:
+            poll = msgspec.structs.replace(self._build_sync_message(POLL_NUMBER, asks=True), maps=[], statuses={})
+            others = (self.electorates.newest_members & self.live) - recipients - {self.me}
+            self._replies += [Send(node, poll) for node in sorted(others)]
 
     def _build_sync_message(self, number: int, *, asks: bool, promises: bool = False) -> messages.ElectorateSync:
         known = self.electorates.dump_state()
-        promised = list(self.voter.promises.values()) if promises else []
-        return messages.ElectorateSync(number, asks, known.maps, known.settled, known.forgotten, promised)
+        promised = self.voter.export_promises(self.now) if promises else []
+        return messages.ElectorateSync(
+            number, asks, known.maps, known.settled, known.forgotten, promised, known.statuses
+        )
 
     def _handle_sync(self, sender: NodeId, message: messages.ElectorateSync) -> None:
         electorates = [self.electorates.build_electorate(plain) for plain in message.maps]
         before = len(self.electorates.forgotten)
         self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
         self._dirty |= len(self.electorates.forgotten) != before
+        if self.electorates.merge_resignations(electorates if message.settled else [], message.statuses):
+            self._dirty = True
+            self._update_electorates()  # a resignation must reach the disk together with the members that took over
         if message.asks:
             same = self.electorates.has_same_newest_electorate(electorates)
             self._replies.append(Send(sender, self._build_sync_message(message.number, asks=False, promises=same)))
             return
+        if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
+            self._asked_again.add(sender)  # probably a failed take, soon undone; a merge would block the holder
+            return
+        self._asked_again.discard(sender)
         self.voter.merge_promises(message.promises, self.now)
         self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)
         self._settle_electorates()
+        if self._is_stopping and self.electorates.settled and message.settled:
+            self._peer_versions[sender] = b"".join(electorate.version for electorate in electorates)
+            if self.me not in self.electorates.members and self._is_electorate_agreed():
+                self.voter.drop_grants()
 
     # ---- effects
 

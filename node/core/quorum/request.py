@@ -64,6 +64,8 @@ class VotingRound:
     def take_requests(self) -> list[tuple[NodeId, VoteRequest]]:
         """Return the requests for voters that have not been asked yet."""
         voters = {node for voters in self._list_voter_sets() for node in voters}
+        if self.kind == "release":  # a change of electorate copies a grant to all members
+            voters.update(*(electorate.members for electorate in self.electorates.values()))
         uncontacted = sorted(voters - self._contacted)
         self._contacted.update(uncontacted)
         kind = "take" if self.kind == "renew" else self.kind

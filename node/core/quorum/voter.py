@@ -81,7 +81,7 @@ class Voter:
         if not renewed:
             if request.token[0] <= self.get_promised_epoch(request.name):
                 return False
-            if grant is not None and grant[1:] != request.token[1:] and now < self._expires_at.get(request.name, now):
+            if self._is_granted_to_other(request.name, request.token, now):
                 return False
         ttl = max(request.ttl, promise.ttl) if renewed and promise is not None else request.ttl
         self._store_promise(Promise(request.name, request.token, request.token, ttl, request.note))
@@ -105,6 +105,30 @@ class Voter:
         left = self._expires_at.get(request.name, now) - compute_lease_margin(promise.ttl) - now
         grant = promise.grant if left > 0 else None
         return VoteReply(request.round, ok, self.get_promised_epoch(request.name), grant, max(0.0, left), promise.note)
+
+    def export_promises(self, now: float) -> list[Promise]:
+        """Return the promises for another voter, each grant with the time that it has left. With its whole ttl, every
+        change of electorate would revive the grants of former holders, and these would block the present holder.
+        """
+        exported = []
+        for name, promise in self.promises.items():
+            left = max(0.0, self._expires_at.get(name, now) - now)
+            ttl = left / (1 + compute_lease_margin(1.0))  # the receiver adds the margin again
+            exported.append(msgspec.structs.replace(promise, grant=promise.grant if left else None, ttl=ttl))
+        return exported
+
+    def drop_grants(self) -> None:
+        """Drop all grants, now that other voters have taken them over. The next start would revive them."""
+        self.promises = {name: Promise(name, promise.promised) for name, promise in self.promises.items()}
+        self.changed.update(self.promises)
+
+    def has_rival_grant(self, promises: Iterable[Promise], now: float) -> bool:
+        """Check whether another voter has granted a lease that is granted to a different writer here."""
+        return any(self._is_granted_to_other(remote.name, remote.grant, now) for remote in promises if remote.grant)
+
+    def _is_granted_to_other(self, name: str, token: LeaseToken, now: float) -> bool:
+        grant = self.promises[name].grant if name in self.promises else None
+        return grant is not None and grant[1:] != token[1:] and now < self._expires_at.get(name, now)
 
     def merge_promises(self, promises: Iterable[Promise], now: float) -> None:
         """Adopt the promises of another voter. Its grants count from now."""

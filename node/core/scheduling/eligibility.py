@@ -45,7 +45,7 @@ def explain_ineligible_node(
     if not facts.collects:
         reasons.append("does not have the role collect")
     if facts.paused:
-        remedy = f"`collect cluster drain {facts.name} --cancel` undoes that"
+        remedy = f"`collect cluster drain {node} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")
     if missing := needs.plugins.difference(facts.plugins):
         reasons += [_explain_missing_plugin(name, facts) for name in sorted(missing)]

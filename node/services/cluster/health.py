@@ -1,7 +1,7 @@
 """One verdict on the mesh: what is wrong, since when, what it means, and what to do.
 
-A node that leaves may come back. Until an operator forgets it, it still counts as a voter for locks and for tasks
-that pause during a network partition.
+A node that has left without handing over its vote still counts for locks, and for tasks that pause during a network
+partition. That ends when another node replaces it, or an operator forgets it.
 """
 
 from collections import Counter
@@ -161,7 +161,7 @@ def list_absent_nodes(core: Core) -> list[NodeId]:
     """List members that have left, or that gossip has forgotten, and that still count for majorities."""
     maps = core.leases.electorates
     members = core.ownership.members
-    counted = maps.members - maps.forgotten - {core.me}
+    counted = maps.members - maps.removed - {core.me}
     return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
 
 
@@ -237,7 +237,8 @@ def _describe_lost_copies(core: Core, node: NodeId, count: int) -> str:
     if member is not None and member.state is MemberState.DEAD:
         left = max(0.0, member.since + core.config.ownership.replace_after - core.now)
     wait = f"other copies are made in {left / 60:.0f} min"
-    return f"{count:,} had a copy on dead node {name}: {wait}, or at once with `collect cluster drain {name} --forget`"
+    command = f"collect cluster drain {format_node_ref(core, node)} --forget"
+    return f"{count:,} had a copy on dead node {name}: {wait}, or at once with `{command}`"
 
 
 def _get_node_name(core: Core, node: NodeId) -> str:

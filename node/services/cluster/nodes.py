@@ -21,7 +21,7 @@ from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.cluster.health import CopyWatch, NodeStatus, list_absent_nodes
+from node.services.cluster.health import CopyWatch, NodeStatus, format_node_ref, list_absent_nodes
 from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
 from node.spec.model import RequestBody
 from state.storage.durable import replace_file
@@ -39,7 +39,8 @@ class DrainControl:
         self._done = False
         if self.requested:
             log.warning(
-                "this node is still draining from before its restart; `collect cluster drain NODE --cancel` stops that"
+                "this node is still draining from before its restart",
+                remedy=f"`collect cluster drain {core.me} --cancel` stops that",
             )
             self._set_core_draining(draining=True)
 
@@ -66,7 +67,8 @@ class DrainControl:
                 507,
                 "not-durable",
                 f"the order cannot be written to the node's disk ({error.strerror}); nothing was changed. Free some "
-                "space there, or stop the node and let others take over with `collect cluster drain NODE --forget`",
+                "space there, or stop the node and let others take over with "
+                f"`collect cluster drain {self._core.me} --forget`",
             ) from None
         log.info("this node is drained" if draining else "the drain of this node was cancelled")
         self._set_core_draining(draining=draining)
@@ -196,7 +198,7 @@ class NodeControl:
         except NoAnswer as error:
             detail = str(error)
             if order.action == "drain" and self._core.ownership.members[target].state is MemberState.DEAD:
-                detail += "; if it is gone for good: collect cluster drain NODE --forget"
+                detail += f"; if it is gone for good: collect cluster drain {target} --forget"
             raise build_refusal(503, "no-answer", detail, retry_after=1.0) from None
         return self.overview.describe_node(target, status)
 
@@ -205,7 +207,8 @@ class NodeControl:
         if isinstance(order, DrainNode):
             self._drain.set_draining(draining=order.action == "drain")
         elif self._drain.requested:
-            detail = f"this node is being drained; {order.action} it after `collect cluster drain NODE --cancel`"
+            command = f"collect cluster drain {format_node_ref(self._core, self._core.me)} --cancel"
+            detail = f"this node is being drained; {order.action} it after `{command}`"
             raise build_refusal(409, "draining", detail)
         else:
             self._core.executor.set_paused(paused=order.action == "pause")
@@ -224,8 +227,10 @@ class NodeControl:
         Others take over its copies, and it no longer counts toward lock majorities. If it returns, it joins afresh. A
         live node cannot be forgotten. The answer is the node's state after the change.
         """
+        electorates = self._core.leases.electorates
+        resigned = electorates.resignations.resigned - electorates.forgotten
         try:
-            target = self.overview.find_node(node, also=list_absent_nodes(self._core))
+            target = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
         except Refused as refused:
             if refused.problem.status != 404 or (voter := self._find_voter(node)) is None:
                 raise
@@ -234,7 +239,7 @@ class NodeControl:
         member = self._core.ownership.members[target]
         if member.state in LIVE:
             detail = f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten"
-            remedy = f"stop it first, or empty it with `collect cluster drain {member.meta.name}`"
+            remedy = f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, target)}`"
             raise build_refusal(409, "alive", f"{detail}; {remedy}")
         self._retire_node(target)
         end = read_boottime() + FORGET_TIMEOUT

@@ -163,14 +163,14 @@ class _Verification:
         return sorted(self._core.ownership.get_live_nodes() - self._skipped)
 
     def _list_unreachable_nodes(self) -> list[NodeId]:
-        """List the members that are dead, and those that have stopped without being drained or forgotten."""
+        """List the members that are dead, and those that have stopped and still count as voters."""
         ownership = self._core.ownership
         voters = self._core.leases.electorates
         # A node that has just joined holds replicas before it is a voter.
         holders = {
             node for node, member in ownership.members.items() if member.state is MemberState.DEAD or member.meta.weight
         }
-        return sorted((holders | voters.members) - voters.forgotten - ownership.get_live_nodes() - {self._core.me})
+        return sorted((holders | voters.members) - voters.removed - ownership.get_live_nodes() - {self._core.me})
 
     # ---- logs
 

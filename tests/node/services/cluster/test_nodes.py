@@ -11,9 +11,10 @@ from gossip.member import Member, MemberState
 from node.calls import find_handlers
 from node.problems import Refused
 from node.services.cluster import nodes as nodes_module
-from node.services.cluster.health import list_absence_concerns
+from node.services.cluster.health import list_absence_concerns, list_shortage_concerns
 from node.services.cluster.nodes import DrainBody, NodeControl
 from node.services.cluster.overview import ReadNodeStatus
+from state.replication.copies import MissingCopies
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member
 from tests.node.host import open_host
 
@@ -63,6 +64,12 @@ def test_a_member_that_has_left_is_a_warning_until_it_is_forgotten(desk: CoreHar
     assert warning.id in {concern.id for concern in nodes.overview.report.assess_health({}).concerns}
     desk.core.leases.forget_nodes(frozenset([B]))
     assert list_absence_concerns(desk.core) == []
+
+
+def test_the_remedy_for_lost_copies_tells_namesakes_apart(desk: CoreHarness) -> None:
+    desk.set_members(make_member("a"), make_left_member("b", "a"))
+    (warning,) = list_shortage_concerns(desk.core, [MissingCopies(1, {B: 1}, {})])
+    assert warning.effect.endswith("`collect cluster drain b --forget`")
 
 
 def test_a_node_that_was_drained_before_it_left_is_no_warning(desk: CoreHarness) -> None:
