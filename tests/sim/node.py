@@ -86,6 +86,7 @@ class SimNode:
         self.frozen = False
         self.stalled = False
         self.compared = False
+        self.stopping = False
         self.weight = 1.0
         self.rate, self.offset, self.skew = 1.0, 0.0, 0
         self.deferred: list[Callable[[], None]] = []
@@ -129,7 +130,7 @@ class SimNode:
         self.boot = self.disk.content.boot = max(self.disk.content.boot, compute_boot_floor(self.wall / 1000)) + 1
         self.life += 1
         self.up, self.frozen, self.deferred = True, False, []
-        self.stalled = self.compared = self._writing = False
+        self.stalled = self.compared = self.stopping = self._writing = False
         self._appends.clear()
         contacts = [(NodeId(a), b) for a, b in self.disk.content.contacts] or self.seeds
         self.swim = Swim(
@@ -215,13 +216,14 @@ class SimNode:
             self._handle_gossip_event(SetMeta(self._build_meta()))
 
     def _build_meta(self) -> Meta:
-        ready = self.compared and not self.stalled
+        ready = self.compared and not self.stalled and not self.stopping
         return Meta(
             name=self.name,
             region=self.config.region,
             ready=ready,
             weight=self.weight,
             protocol=self.config.protocol,
+            stopping=self.stopping,
         )
 
     def _call_later(self, delay: float, callback: Callable[[], None]) -> None:
