@@ -21,8 +21,8 @@ UPDATE_INTERVAL = 2.0  # seconds
 MAX_LISTED_MESHES = 5
 MAX_LOGGED_HINTS = 10  # for each start, so that forged adverts cannot fill the log
 JOIN_REMEDY = (
-    "to form one mesh, run `collect token join` in the mesh that you keep, and restart each unused node with the "
-    "`collect-node --join TOKEN` that it prints"
+    "to form one mesh, run `collect token join` in the mesh that you keep, once for each unused node, and restart "
+    "that node with the `collect-node --join TOKEN` that it prints"
 )
 ALONE_HINT = Concern(
     id="alone",

@@ -37,7 +37,8 @@ def drain_node(
         ref: The node: its name, its id, or a unique prefix of the id.
         cancel: Stop draining the node; it gets its slots back.
         forget: Give up on a dead node that will not return. Other nodes replace its copies now instead of after
-            ten minutes, and locks no longer count it as a voter.
+            ten minutes, and locks no longer count it as a voter. If you forget two nodes together, a lock that is
+            still held may be granted again.
         wait: Show progress until the node is empty.
     """
     if cancel and forget:
