@@ -43,12 +43,12 @@ class SlowServer:
             result = await client.submit_batch(msgspec.json.Encoder().encode_lines(specs))
         assert not result.rejected, result.rejected[0]
 
-    async def finish_urls(self, node: Node) -> None:
+    async def finish_urls(self, node: Node, *, other_tasks: int = 0) -> None:
         """Open the gate until all tasks have succeeded, and check that each URL was fetched once."""
 
         async def have_succeeded() -> bool:
             is_fetched = len(self.by_path) == self._submitted
-            return is_fetched and (await fetch_cluster(node)).tasks.get("succeeded") == self._submitted
+            return is_fetched and (await fetch_cluster(node)).tasks.get("succeeded") == self._submitted + other_tasks
 
         self.gate.set()
         await wait_until(have_succeeded, "all URLs are fetched", every=0.2)

@@ -18,10 +18,15 @@ async def test_slow_urls_after_quick_ones_reach_all_hosts_and_a_new_one(tmp_path
         await server.finish_urls(first)
         server.by_host.clear()
 
-        await server.submit_urls(first, 190)
+        await server.submit_urls(first, 240)
         for _ in range(10):
             await server.submit_urls(first, 1)
         await wait_until(lambda: [*server.by_host.values()] == [16] * 2, "both hosts use all their connections")
         await mesh.start_node(mesh.add("late"))
         await wait_until(lambda: [*server.by_host.values()] == [16] * 3, "the new host does so too")
-        await server.finish_urls(first)
+        async with serve_slowly(mesh) as other:
+            other.gate.set()
+            for count in (1, 20):
+                await other.submit_urls(first, count)
+            await wait_until(lambda: len(other.by_path) == 21, "the full hosts fetch the URLs of another server")
+            await server.finish_urls(first, other_tasks=21)

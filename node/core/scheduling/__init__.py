@@ -15,6 +15,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `past`: what an executor needs to know of earlier runs to check the sinks
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
+- `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: which nodes can run a task, and why the others cannot
 - `leasing`: leases waiting work to executors, and takes it back
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant

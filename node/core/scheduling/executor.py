@@ -10,7 +10,8 @@ recent mean duration. That keeps it busy, and a pause still acts quickly. Jobs t
 a result is published even while long jobs that wait for their rate limits take all other places.
 
 Past durations say nothing about the next URL, and a job that has started cannot move without repeating its request. So
-`concurrency` also limits the short jobs that may wait. The rest stays in the steward's queue, for any node.
+`concurrency` also limits the short jobs that may wait. The rest stays in the steward's queue, for any node. A
+steward exceeds the credit for work that waits for something else: see `flows`.
 
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
 alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.
@@ -165,12 +166,16 @@ class Executor:
         """Number of jobs that run, or whose final report is not confirmed yet."""
         return self.running_count + len(self._unacked_reports) + len(self._unacked_successes)
 
+    def compute_depth(self) -> int:
+        """Return how many short jobs this node would hold, judging by their recent duration."""
+        prefetched = int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))
+        return min(MAX_SHORT_JOBS, max(self.concurrency, prefetched))
+
     def compute_credit(self) -> Credit:
         """Return how many more jobs this node would take now."""
         if self.paused:
             return Credit(0, 0)
-        prefetched = int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))
-        depth = min(MAX_SHORT_JOBS, max(self.concurrency, prefetched))
+        depth = self.compute_depth()
         long = self.running_count - self._short_jobs
         if self._short_jobs >= self.concurrency and not self.count_free_places():
             depth = 0

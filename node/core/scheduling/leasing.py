@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter
+from itertools import islice
 
 import msgspec
 
@@ -13,6 +14,7 @@ from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Executor
+from node.core.scheduling.flows import Flows
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun
@@ -53,6 +55,8 @@ LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
 CREDIT_TIMEOUT = 0.5
 """Seconds for which jobs are kept for a less busy node, until it answers its last lease with new credit."""
+MAX_REFILLED_FLOWS = 8
+"""If more flows wait, they get their share only at ticks. Checking all of them after each event would cost too much."""
 NO_SINK_NODE = "none"
 """In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
 
@@ -72,6 +76,9 @@ class Leasing:
         self._awaits_credit = False
         """The next short job is kept for such a node. It stays at the head of its queue."""
         self._executor = executor
+        self.flows = Flows(scheduler, executor)
+        self._flow_credit = 0
+        """While a starved flow is served: the jobs that it lacks. This replaces the credit of each node."""
         self._own_credit = Credit(0, 0)
         """The credit of this node's executor. `assign_jobs` reads it before each lease."""
         self._loads: Counter[NodeId] | None = None
@@ -250,6 +257,8 @@ class Leasing:
     def _get_credit(self, node: NodeId) -> Credit:
         if node in self.node_facts and not self.node_facts[node].collects:
             return Credit(0, 0)
+        if self._flow_credit:
+            return Credit(0 if node == self.scheduler.me and self._executor.paused else self._flow_credit, 0)
         return self._own_credit if node == self.scheduler.me else self.credit.get(node, Credit(0, 0))
 
     def _spend_credit(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
@@ -273,6 +282,8 @@ class Leasing:
 
         Another node gets one small lease until it answers, because its credit may stem from quick jobs.
         """
+        if self._flow_credit:
+            return self._pick_short_job_node(eligible, speeds)
         me = self.scheduler.me
         now = self.scheduler.now
         if self.credit and self._executor.count_waiting_jobs() >= SMALL_LEASE and me in eligible:
@@ -348,6 +359,8 @@ class Leasing:
                 short=self._should_lease_short_jobs(node_credits), long=any(credit.long > 0 for credit in node_credits)
             )
             if item is None:
+                if self.flows.queues and len(self.flows.queues) <= MAX_REFILLED_FLOWS:
+                    self.serve_starved_flows()
                 return
             unread = isinstance(item, BulkGroup) and item.needs is None
             assigned += self._assign_backlog_item(item) or SPEC_READ_COST * unread
@@ -376,6 +389,16 @@ class Leasing:
                 self._own_credit = Credit(1, 1)
                 self._loads = None
                 self._assign_backlog_item(heads[tenant])
+
+    def serve_starved_flows(self) -> None:
+        """Lease each flow its share of short jobs, even without credit."""
+        if not self.flows.queues or self.flows.has_only_quick_jobs():
+            return
+        self._awaits_credit = False
+        for item, missing in islice(self.flows.iter_starved_items(), MAX_ITEMS_PER_PASS):
+            self._flow_credit = missing
+            self._assign_backlog_item(item)
+        self._flow_credit = 0
 
     def _should_lease_short_jobs(self, node_credits: list[Credit]) -> bool:
         """Check whether to lease short jobs now. `node_credits`: one per node, this node first.
@@ -443,7 +466,7 @@ class Leasing:
         if (node := pick(eligible)) is None:
             return 0
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
-        if not is_quick and node == self.scheduler.me:
+        if not (is_quick or self._flow_credit) and node == self.scheduler.me:
             max_jobs = min(SMALL_LEASE, self._executor.count_free_places()) or 1  # a starved tenant needs no place
         count = min(
             self._get_credit(node).short, 1 if is_split else max_jobs, self.scheduler.backlog.get_capacity(group.tenant)

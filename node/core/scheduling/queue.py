@@ -89,7 +89,7 @@ class _Lane:
         ready = [tenant for tenant, levels in self.queues.items() if URGENT_LEVEL in levels or get_capacity(tenant) > 0]
         if not ready:
             return None
-        levels = self.queues[min(ready, key=self._get_clock)]
+        levels = self.queues[min(ready, key=self._get_clock) if ready[1:] else ready[0]]
         return levels[max(levels)][0]
 
     def advance_clock(self, tenant: str, by: float) -> None:
@@ -117,6 +117,10 @@ class Backlog:
         """id of a queued item -> its level and kind when it was pushed"""
         self._served: dict[str, set[BacklogItem]] = {}
         """Tenant with a limit -> its items that may have leased jobs."""
+        self.newly_queued: dict[BacklogItem, None] = {}
+        """The queued items that `Flows` has not seen yet, oldest first."""
+        self.newly_leased: dict[BacklogItem, None] = {}
+        """Likewise, the items that have got a lease."""
 
     @property
     def has_waiting(self) -> bool:
@@ -153,7 +157,8 @@ class Backlog:
             self.track_leases(item)
 
     def track_leases(self, item: BacklogItem) -> None:
-        """Count the item's leased jobs against the limit of its tenant."""
+        """Count the item's leased jobs against the limit of its tenant, and the share of its flow."""
+        self.newly_leased[item] = None
         if item.tenant in self._served:
             self._served[item.tenant].add(item)
 
@@ -164,11 +169,17 @@ class Backlog:
         served = self._served[tenant] = {item for item in self._served[tenant] if item.leased_count}
         return self.limits[tenant] - sum(item.leased_count for item in served)
 
+    def can_serve_item(self, item: BacklogItem) -> bool:
+        """Check whether the item is queued and not parked, and the limit of its tenant allows a job."""
+        return id(item) in self._positions and (item.is_urgent or self.get_capacity(item.tenant) > 0)
+
     def push(self, item: BacklogItem) -> None:
         if not item.queued:
             item.queued = True
-            self._lanes[item.is_short].add(item, _get_priority_level(item))
-            self._positions[id(item)] = _get_priority_level(item), item.is_short
+            self.newly_queued[item] = None
+            level = _get_priority_level(item)
+            self._lanes[item.is_short].add(item, level)
+            self._positions[id(item)] = level, item.is_short
 
     def peek_next_item(self, *, short: bool = True, long: bool = True) -> BacklogItem | None:
         """Return the item to serve next, among the kinds that may be served. It stays at the head of its queue. Items
@@ -212,6 +223,7 @@ class Backlog:
     def _remove_from_lane(self, item: BacklogItem) -> None:
         level, short = self._positions.pop(id(item))
         self._lanes[short].remove(item, level)
+        self.newly_queued.pop(item, None)
 
     def unpark_items(self, max_unplaceable: int = UNLIMITED) -> None:
         """Queue the parked items again. Of the unplaceable ones, take only so many."""

@@ -20,6 +20,8 @@ from state.replication.replicator import Replicator
 
 KEEP_RUNS = 200
 """Runs that are kept per task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
+MAX_DECODED_BATCHES = 64
+"""Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 MAX_SINGLE_NOTICES = 16
 """If more small tasks than this end together, one notice gives their number, instead of one notice for each."""
 
@@ -96,6 +98,11 @@ class SchedulerState:
     def iter_backlog_items(self) -> Iterator[BacklogItem]:
         """Iterate over all live tasks and bulk groups."""
         return chain(self.tasks.values(), *self.bulk.values())
+
+    def trim_spec_cache(self, slot: int) -> None:
+        """Drop the decoded specs of the slot if many batches wait."""
+        if len(self.bulk) > MAX_DECODED_BATCHES:
+            self.replicator.ensure_ledger(slot).clear_spec_cache()
 
     def has_work(self, slot: int) -> bool:
         """Check whether any task of the slot is live."""

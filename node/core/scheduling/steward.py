@@ -50,8 +50,6 @@ MAX_ADOPTED_PER_TICK = 5000
 """Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots as a result.
 """
-MAX_DECODED_BATCHES = 64
-"""Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 LIVE_TASK_COST = 20
 """A batch or a live task costs about as much as this many bulk tasks."""
 
@@ -204,6 +202,8 @@ class Steward:
             self.leasing.update_slot_leases()
             self.leasing.retry_parked_items()
             self.leasing.serve_starved_tenants()
+            self.leasing.flows.update_index()
+            self.leasing.serve_starved_flows()
         for task in scheduler.pop_due_tasks():
             self._advance_task(task)
         if 0.0 < self._recheck_at <= scheduler.now:
@@ -368,8 +368,7 @@ class Steward:
             group = BulkGroup(slot, name, task_group.tenant, kind.priority, indices)
             self.scheduler.bulk.setdefault((slot, name), []).append(group)
             self.scheduler.backlog.push(group)
-        if len(self.scheduler.bulk) > MAX_DECODED_BATCHES:
-            ledger.clear_spec_cache()
+        self.scheduler.trim_spec_cache(slot)
 
     def _adopt_submit_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""

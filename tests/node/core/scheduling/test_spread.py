@@ -87,3 +87,65 @@ def test_no_job_queues_behind_continuous_tasks() -> None:
         desk.submit(spec)
     desk.submit(*[make_spec()] * 70)
     assert len(desk.jobs) == 70 + 64
+
+
+def make_url_spec(host: str, page: int = 0, **fields: object) -> bytes:
+    return make_spec("solo", source={"plugin": "solo", "url": f"http://{host}/{page}"}, **fields)
+
+
+def fill_nodes(names: str, *, singly: bool = False) -> list[CoreHarness]:
+    """Return nodes that are full of URLs of one slow server. Some have ended, and more are queued."""
+    desks = add_nodes([], names)
+    specs = [make_url_spec("slow", page) for page in range(100 * len(names))]
+    for batch in [[spec] for spec in specs] if singly else [specs]:
+        desks[0].submit(*batch)
+    advance_all(desks, 2.0)
+    for desk in desks:
+        first, *others = desk.find_jobs("solo")
+        desk.end_job(first, seconds=30.0)
+        for job in others:
+            desk.end_job(job, "progress")
+    advance_all(desks, 1.0)
+    return desks
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("singly", [False, True])
+def test_slow_jobs_hold_up_no_unrelated_work(names: str, singly: bool) -> None:
+    desks = fill_nodes(names, singly=singly)
+    slow_jobs = [set(desk.jobs) for desk in desks]
+    submit = desks[0].submit
+    tasks = submit(make_url_spec("single")) + submit(*[make_url_spec("batch", page) for page in range(30)])
+    tasks += submit(make_spec(transform=[{"plugin": "t"}])) + submit(make_spec("many"))
+    for name in names:
+        tasks += submit(make_url_spec("placed", placement={"nodes": [name]}))
+    (schedule,) = submit(make_url_spec("slow", schedule="every 2s"))
+    for _ in range(12):
+        advance_all(desks, 0.5)
+        for desk in desks:
+            for job in [job for job in desk.jobs.values() if job.key.task in (*tasks, schedule)]:
+                if job.key.kind == "plan":
+                    desk.end_plan(job, "0")
+                else:
+                    desk.end_job(job)
+    assert {desks[0].run_state(task) for task in tasks} == {"succeeded"}
+    assert sum(job.key.task == schedule for desk in desks for job in desk.started) >= 2
+    assert [set(desk.jobs) for desk in desks] == slow_jobs
+
+
+def test_a_second_slow_server_gets_a_share_that_is_refilled_at_once() -> None:
+    (desk,) = fill_nodes("a")
+    tasks = desk.submit(*[make_url_spec("second", page) for page in range(100)])
+    desk.advance(2.0)
+    assert len(desk.jobs) == 64 + 16
+    desk.end_job(desk.only_job("solo", tasks[0]))
+    desk.end_job(desk.only_job("solo", tasks[1]), "progress")
+    assert len(desk.jobs) == 64 + 16
+
+
+def test_many_slow_servers_do_not_overload_a_node() -> None:
+    (desk,) = fill_nodes("a")
+    for number in range(300):
+        desk.submit(make_url_spec(f"host{number}"))
+    desk.advance(2.0)
+    assert len(desk.jobs) == 64 + 255
