@@ -140,6 +140,9 @@ class HostWorld(World):
     def count_copies(self, name: RecordId) -> int:
         return super().count_copies(name) + sum(name in clone.disk.by_name for clone in self.clones)
 
+    def is_boot_running(self, name: NodeId, boot: int) -> bool:
+        return any(node.up and (node.name, node.boot) == (name, boot) for node in self.hosts.values())
+
     def _run_phases(self) -> None:
         self._start_nodes()
         for meeting in self.rng.sample(MEETINGS, 2):

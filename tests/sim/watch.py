@@ -76,13 +76,13 @@ class Watch:
         """I14: only the subject raises its incarnation; what a node believes of a member never gets older.
 
         A member whose disk was replaced while its clock was set back begins its next life with a smaller boot. It is
-        right to believe in the life that it has now.
+        right to believe in the life that it has now. The same goes for a running clone that contradicts hearsay.
         """
         where = (node.name, node.life, member.id)
         belief = (member.incarnation, RANK[member.state])
         before = self._claimed.get(where, (0, 0))
         subject = self.world.find_node(member.id)
-        current = subject is not None and subject.up and subject.boot == member.boot < before[0] >> 32
+        current = member.boot < before[0] >> 32 and self.world.is_boot_running(member.id, member.boot)
         assert belief >= before or current, f"I14: {node.name} went from {before} to {belief} about {member.id}"
         self._claimed[where] = belief
         if subject is not None and subject.boot == member.boot and hasattr(subject, "swim"):

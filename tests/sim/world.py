@@ -284,6 +284,10 @@ class World:
         for kind in ("lost", "cut", "duplicated", "nobody"):
             self.hits[f"message {kind}"] += self.network.kinds[kind]
 
+    def is_boot_running(self, name: NodeId, boot: int) -> bool:
+        node = self.find_node(name)
+        return node is not None and node.up and node.boot == boot
+
     def find_node(self, name: str) -> SimNode | None:
         return next((node for node in self.members if node.name == name), None)
 
