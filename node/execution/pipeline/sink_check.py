@@ -162,6 +162,9 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
         return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}", cause=OTHER_WRITER)
+    if unknown and identity and _has_missed_edit(job, spec, past, identity):
+        reason = f"it has rows with other transforms from run {history.run}, which ended before the mesh recorded them"
+        return ConflictReason("sink-ahead", reason, "" if job.stream and job.stream.refreshes else "keep these rows")
     if job.mode == "full":
         return None
     if unknown and not sink.deduplicates:
@@ -195,6 +198,13 @@ def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
     if identity is None:
         return not _has_job_begun(job)
     return (identity.run, identity.after) != (job.sink_run, past.last_run)
+
+
+def _has_missed_edit(job: Job, spec: TaskSpec, past: TaskPast, identity: TaskIdentity) -> bool:
+    """Check whether a stream should have started over. It cannot, if the plan that has copied it was never recorded."""
+    is_first = bool(job.stream and job.stream.name) and not (past.last_run or job.reload)
+    has_own_rows = identity.keeps_rows and identity.created_ms in past.created_ms
+    return is_first and has_own_rows and identity.transforms != hash_transforms(spec)
 
 
 def _has_job_begun(job: Job) -> bool:
@@ -377,10 +387,16 @@ def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str)
 
 
 def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- a callback
-    """Check that `verify_sink` would only store the identity, for a run of which the sink has no trace."""
+    """Check that `verify_sink` would only store the identity, for a run of which the sink has no trace.
+
+    The mesh may never learn that a plan has refreshed a stream. The next run would then take the table for empty, and
+    leave the rows there that its transforms drop by now. So such a refresh is declined.
+    """
     facts = plugins.facts
     job = facts.job
     assert job.past is not None
+    if job.mode != "full" and job.replaces and history.run and facts.stream_name and facts.spec.transform:
+        return False
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:
         is_loss = has_lost_rows and not facts.spec.expect.consumed

@@ -28,6 +28,8 @@ from plugins.sql.reading.scan import PAGE_ROWS
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.sink import SqlSink
+from plugins.transforms.fields import FieldsTransform
+from state.facts import StreamState
 from tests.node.execution.conftest import job
 from tests.plugins.databases import Session, open_session, query_file, shared
 
@@ -36,6 +38,7 @@ __all__ = ["shared"]
 pytestmark = pytest.mark.core
 
 TABLES = [f"t{number}" for number in range(7)]
+DROPS_NUMBER = {"t1": {"transform": [{"plugin": "fields", "drop": ["n"]}]}}
 NOTES = [None, "", "'\\\"\n\t", "é😀", "NULL", "\\N", "$1; --"]
 
 
@@ -67,11 +70,12 @@ class Route:
     def read_sink(self, names: list[str] = TABLES) -> list[list[tuple[Any, ...]]]:
         return [[*map(tuple, self.sink.run(f"SELECT id, n, note FROM {name} ORDER BY id"))] for name in names]
 
-    async def plan_run(self, run: str, task: str = "task", mode: str = "") -> JobReport:
+    async def plan_run(self, run: str, task: str = "task", mode: str = "", **fields: Any) -> JobReport:
         source = {"plugin": "sql", "path": "input.db", "schema": "main"}
         sink = {"plugin": "sql", "url": self.sink.url, "table": "{stream}"}
         options: dict[str, Any] = {"mode": mode, "key": ["id"] * (mode == "upsert")} if mode else {}
-        plan = job(source, sink | options, key=JobKey(task, run, "plan", ""), past=TaskPast((1,), task), replaces=True)
+        fields = {"past": TaskPast((1,), task), "replaces": True, **fields}
+        plan = job(source, sink | options, key=JobKey(task, run, "plan", ""), **fields)
         reports: list[JobReport] = []
         await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run()
         assert reports[-1].state == "planned", reports[-1].error
@@ -100,6 +104,7 @@ def route(sink: Session, shared: dict[Any, Any], tmp_path: Path) -> Iterator[Rou
     registry = Registry()
     registry.add("source", "sql", SqlSource)
     registry.add("sink", "sql", SqlSink)
+    registry.add("transform", "fields", FieldsTransform)
     host = PluginHost(
         registry=registry,
         roots=FolderRoots({"default": tmp_path}),
@@ -200,6 +205,39 @@ async def test_a_group_leaves_triggers_and_referring_rows_to_the_shards(route: R
     route.sink.run("INSERT INTO mine VALUES (0)")
     assert [*count_copied(await route.plan_run("2-run"))] == TABLES[3:]
     assert len(route.sink.run("SELECT * FROM mine")) == 1
+
+
+async def plan_incremental_run(route: Route, run: str, streams: dict[str, Any], **fields: Any) -> JobReport:
+    """Without `stream_states`, it is as if each earlier run had been cancelled before its plan was recorded."""
+    spec = {"mode": "incremental", "incremental": {"field": "id"}, "streams": streams}
+    return await route.plan_run(run, mode="upsert", spec=spec, checkpoint_key="key", replaces=False, **fields)
+
+
+@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+async def test_the_rows_of_a_cancelled_plan_are_not_mixed_with_those_of_other_transforms(route: Route) -> None:
+    route.fill_table("t1", 2)
+    assert [*count_copied(await plan_incremental_run(route, "1-run", {}))] == TABLES
+    report = await plan_incremental_run(route, "2-run", DROPS_NUMBER)
+    (stopped,) = (stream for stream in report.stream_plans if stream.status)
+    assert stopped.name == "t1"
+    assert "other transforms" in stopped.error
+
+    states = {"t1": StreamState(stopped, "2-run")}
+    report = await plan_incremental_run(route, "3-run", DROPS_NUMBER, stream_states=states, stream_resets={"t1": 1})
+    assert [(stream.status, stream.generation) for stream in report.stream_plans[:2]] == [("", 0), ("", 1)]
+
+
+@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+async def test_a_refresh_with_transforms_is_not_published_before_its_plan_is_recorded(route: Route) -> None:
+    route.fill_table("t1", 3)
+    report = await plan_incremental_run(route, "1-run", DROPS_NUMBER)
+    assert [*count_copied(report)] == TABLES
+    states = {plan.name: StreamState(plan, "1-run", plan.cursor, published="1-run") for plan in report.stream_plans}
+    route.fill_table("t1", 1)
+    resets = dict.fromkeys(TABLES, 1)
+    report = await plan_incremental_run(route, "2-run", DROPS_NUMBER, stream_states=states, stream_resets=resets)
+    assert {*count_copied(report)} == {*TABLES} - {"t1"}
+    assert len(route.sink.run("SELECT id FROM t1")) == 3
 
 
 class Killed(BaseException):
