@@ -29,7 +29,8 @@ from node.service import ServiceHost
 from node.services.retention.support import ERASE_REMEDY, explain_unerasable, list_unerasable_sinks
 from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
-from node.spec.streams import has_placeholder, makes_subfolders
+from node.spec.streams import has_placeholder, has_several_streams, makes_subfolders
+from plugins.capabilities import ReadsSmallStreams
 from plugins.registry import Registry
 from plugins.traits import get_traits
 from sharding.ownership import NO_TOKEN
@@ -48,6 +49,10 @@ _ERRORS = "the error messages and examples"
 IN_DEFINITION = (
     "a value stays in the task's definition or an earlier version of it; to remove it, delete the task, which the mesh "
     "forgets after 30 days, and create one with another name"
+)
+IN_UNKNOWN_TABLES = (
+    "no run has finished planning, so the tables that it may have copied were not searched; let a run finish, and "
+    "repeat the command"
 )
 IN_MIRROR = (
     "[stores.mongodb] has copies of the dead letters until it has caught up; `collect cluster verify --repair` "
@@ -80,6 +85,15 @@ def _list_destinations(call: EraseRecords, registry: Registry) -> Iterator[tuple
             yield index, table, None
 
 
+def _may_have_unknown_tables(task: LiveTask, registry: Registry) -> bool:
+    """The job that plans a run copies its small tables, but the mesh learns their names only when it has finished."""
+    spec = task.effective.spec
+    if not task.facts.runs or spec.combine_streams or spec.mode == "range" or collect_stream_states(task.facts):
+        return False
+    source = registry.find_source(spec.source["plugin"])
+    return source is not None and has_several_streams(spec, source) and issubclass(source, ReadsSmallStreams)
+
+
 class SinkErasures:
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
@@ -98,11 +112,13 @@ class SinkErasures:
         streams = [
             StreamPlan(state.plan.name, state.plan.label) for state in states if state.plan.name and state.plan.sinks
         ]
+        is_incomplete = erasure.values and _may_have_unknown_tables(task, self._host.registry)
         call = EraseRecords(task.tenant, task.effective.raw, erasure, streams, sink_nodes)
         try:
-            return await call_node_while_alive(self._host, node, call)
+            count, problem = await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
+        return count, problem or (IN_UNKNOWN_TABLES if is_incomplete else None)
 
     @handles
     async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:

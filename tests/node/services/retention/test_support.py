@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.client.client import AsyncClient
 from collect_node.client.errors import ProblemError
-from tests.node.running import RunningNode, node
+from tests.node.running import RunningNode, node, wait_for_task
 
 __all__ = ["node"]
 
@@ -53,6 +53,18 @@ async def test_an_erasure_reports_the_sink_that_it_leaves_out(client: AsyncClien
     await client.wait(await client.submit({"name": "both", "source": {"plugin": "bench"}, "sink": sinks}))
     (report,) = await client.erase_records("id", ["1"], task="both", yes=True)
     assert "the sink delta cannot delete records" in str(report.problem)
+
+
+@pytest.mark.slow
+async def test_an_erasure_reports_that_an_unfinished_plan_may_have_copied_tables(
+    node: RunningNode, client: AsyncClient
+) -> None:
+    (node.root / "empty.db").touch()
+    sink = {"plugin": "sql", "path": "unplanned.db", "table": "{stream}"}
+    task = await client.submit_task({"source": {"plugin": "sql", "path": "empty.db"}, "sink": sink})
+    await wait_for_task(client, task.id)
+    (report,) = await client.erase_records("id", ["1"], task=task.id, yes=True)
+    assert "no run has finished planning" in str(report.problem)
 
 
 @pytest.mark.parametrize(
