@@ -52,6 +52,7 @@ from node.sites.uplink.startup import build_policy, is_site
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane
+from plugins.concurrency import wait_for_event
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 
@@ -351,8 +352,7 @@ class NodeApp(LocalNode):
     async def wait_for_restart(self, stop: asyncio.Event) -> None:
         """Return when this node must start again, or when `stop` is set."""
         while not stop.is_set() and not self._prepare_restart():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), ADDRESS_CHECK_INTERVAL)
+            await wait_for_event(stop, ADDRESS_CHECK_INTERVAL)
 
     def _prepare_restart(self) -> bool:
         """Choose a later boot or another address if this node needs one. Returns whether it does."""

@@ -32,7 +32,7 @@ The node finds plugins, and learns what they can do, through these modules:
     traits        what the node knows about a built-in plugin without importing it
     capabilities  the capabilities that only built-in plugins have
 
-Any plugin may import those, and the shared folders:
+Any plugin may import those, the functions for asyncio in `concurrency`, and the shared folders:
 
     options/  decodes options, and hides secrets
     network/  allowed addresses, SSH tunnels and TLS

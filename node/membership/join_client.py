@@ -40,6 +40,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, load_node_keys, store_cluster_key, unpack_cluster_key
 from node.security.roster import ROSTER_FILE, Roster, RosterEntry
 from node.transport.base import Backoff, SyncContext, SyncSocket
+from plugins.concurrency import cancel_and_wait
 
 HANDSHAKE_FAILURES = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH,
@@ -268,9 +269,7 @@ class JoinAttempts:
         self._untrusted.discard(key)
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())
 
     async def _try_addresses(self, addresses: tuple[str, ...], *, untrusted: bool) -> None:
         for address in addresses:

@@ -29,6 +29,7 @@ from gossip.identity import NodeId
 from node.address import LOOPBACK, BadAddress, list_local_addresses, split_address
 from node.logs import get_logger
 from node.membership.seeds import ProposeAddresses
+from plugins.concurrency import cancel_and_wait, wait_for_event
 
 SERVICE = "_collect-node._tcp.local."
 MAX_CANDIDATES = 256
@@ -93,9 +94,7 @@ class MdnsBrowser:
     async def close(self) -> None:
         await self._browser.async_cancel()
         self._waiting.clear()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _on_service_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
@@ -250,8 +249,7 @@ async def discover_nodes(seconds: float, service: str = SERVICE) -> list[MdnsAdv
     met = asyncio.Event()
     browser = MdnsBrowser(zeroconf, service, lambda _: met.set())
     try:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(met.wait(), seconds)
+        await wait_for_event(met, seconds)
         return list(dict.fromkeys(browser.adverts.values()))
     finally:
         await browser.close()

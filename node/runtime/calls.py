@@ -20,6 +20,7 @@ from node.core.protocol import messages
 from node.core.protocol.messages import RpcResponse
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
+from plugins.concurrency import cancel_and_wait
 from sharding.slots import get_region, make_slot
 
 log = get_logger(__name__)
@@ -131,9 +132,7 @@ class Rpc:
         self._send(sender, response)
 
     async def close(self) -> None:
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
 
 @contextlib.asynccontextmanager
@@ -143,9 +142,7 @@ async def run_concurrently(*requests: Coroutine[Any, Any, T]) -> AsyncIterator[l
     try:
         yield tasks
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 REGION_CACHE_TTL = 0.5

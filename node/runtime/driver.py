@@ -20,6 +20,7 @@ from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
 from node.runtime.storage import Storage
 from node.transport.base import MessageTooLarge
+from plugins.concurrency import cancel_and_wait
 from state.envelope import Writer, chunk_by_size
 from state.replay import LogGap
 from state.replication.messages import Append, Resend, Send, SendSnapshot, WriteSettled
@@ -119,9 +120,7 @@ class CoreDriver:
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self.rpc.close()
         await asyncio.to_thread(self.storage.close)
         await asyncio.to_thread(self._promises.close)

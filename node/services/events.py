@@ -30,6 +30,7 @@ from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import EventStream, StreamEvent
 from node.service import Service, ServiceHost
+from plugins.concurrency import cancel_and_wait
 
 LOCAL_EVENT_KINDS = ("member", "settings", "settings-conflict", "reset")
 """Kinds of events that each node generates on its own. They are not passed on."""
@@ -120,8 +121,7 @@ class MeshEvents:
 
     async def close(self) -> None:
         if self._supervisor is not None:
-            self._supervisor.cancel()
-            await asyncio.gather(self._supervisor, return_exceptions=True)
+            await cancel_and_wait(self._supervisor)
 
     # ---- following the others
 
@@ -155,9 +155,7 @@ class MeshEvents:
             self._pollers.clear()
             self._synced.clear()
             self.all.publish("reset", {"reason": "nobody has listened for a while"})
-            for poller in following:
-                poller.cancel()
-            await asyncio.gather(*following, return_exceptions=True)
+            await cancel_and_wait(*following)
 
     async def _relay_own_events(self) -> None:
         async for event in self.own.listen(after=None, task=None):
@@ -269,9 +267,7 @@ async def _forward_events(
             elif not stop.done():
                 await response.write(HEARTBEAT)
     finally:
-        stop.cancel()
-        following.cancel()
-        await asyncio.gather(stop, following, return_exceptions=True)
+        await cancel_and_wait(stop, following)
 
 
 def _parse_event_id(epoch: str, event_id: str) -> int | None:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import PluginContext
+from plugins.concurrency import wait_for_event
 
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the config file."""
@@ -69,9 +70,7 @@ class ConfigWatcher:
                 path = next(iter(self._changes))
                 await self._store_value(path, self._changes.pop(path))
                 continue
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL):
-                    await self._closing.wait()
+            await wait_for_event(self._closing, POLL_INTERVAL)
             self.scan_file()
 
     async def _store_value(self, path: OptionPath, value: str) -> None:

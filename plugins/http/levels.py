@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectError, Dropped, Permanent
+from plugins.concurrency import cancel_and_wait
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.paging import PageState
 from plugins.http.selector import Selector
@@ -119,9 +120,7 @@ class NestedEndpoints:
                 raise fault
         finally:
             rest = [request for _, request in waiting if request is not None]
-            for request in rest:
-                request.cancel()
-            await asyncio.gather(*rest, return_exceptions=True)
+            await cancel_and_wait(*rest)
 
     async def _follow_pages(
         self, depth: int, start: PageState, values: TemplateValues, first: asyncio.Task[ApiPage] | None = None

@@ -17,6 +17,7 @@ from collect_node.plugin.changes import CHANGE, ChangePosition, TableState
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import CatalogChange, Change, Commit, LogSource
+from plugins.concurrency import cancel_and_wait
 from plugins.migration.record import is_postgresql
 from plugins.mysql.position import BinlogPosition
 from plugins.sql.database import Database, TableName, group_rows
@@ -118,8 +119,7 @@ class LogWatch:
 
     async def close(self) -> None:
         if self._reader is not None:
-            self._reader.cancel()
-            await asyncio.gather(self._reader, return_exceptions=True)
+            await cancel_and_wait(self._reader)
         await self._source.shutdown()
 
     async def drain(self) -> None:

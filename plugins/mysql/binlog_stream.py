@@ -5,7 +5,6 @@ its transport, and stops reading while events wait to be parsed.
 """
 
 import asyncio
-import contextlib
 import random
 import struct
 import uuid
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from typing import Self
 
 from collect_node.plugin import Permanent, Retryable
+from plugins.concurrency import wait_for_event
 from plugins.mysql.binlog_charsets import read_collations
 from plugins.mysql.binlog_events import BinlogEvent, EventParser, Rows
 from plugins.mysql.dialect import Mysql
@@ -174,9 +174,7 @@ class BinlogStream(asyncio.Protocol):
         heard_at = self._heard_at
         silence = asyncio.get_running_loop().time() - self._heard_at
         self._arrived.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await self._arrived.wait()
+        await wait_for_event(self._arrived, timeout)
         if silence > self._timeout and heard_at == self._heard_at:
             text = f"no heartbeat within {self._timeout:g} s; check the network and the server"
             raise Retryable(f"{self._db.label}: {text}", code="unreachable")

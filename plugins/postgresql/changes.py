@@ -65,6 +65,7 @@ from plugins.changes.log import (
     build_gap_error,
 )
 from plugins.changes.packing import pack_definition, unpack_definition
+from plugins.concurrency import cancel_and_wait
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
@@ -348,8 +349,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             await self._wait_for_primary_snapshot(db, creation)
             return parse_lsn((await creation)[1])
         finally:
-            creation.cancel()
-            await asyncio.gather(creation, return_exceptions=True)
+            await cancel_and_wait(creation)
 
     async def _wait_for_primary_snapshot(self, db: Database, creation: asyncio.Task[Any]) -> None:
         """A standby completes a slot when the primary logs its open transactions, which an idle one never does."""

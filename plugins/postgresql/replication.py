@@ -10,6 +10,7 @@ import struct
 from collections import deque
 
 from collect_node.plugin import CollectError, Retryable
+from plugins.concurrency import wait_for_event
 from plugins.postgresql.dialect import Postgresql
 
 MAX_QUEUED_BYTES = 8 << 20
@@ -122,9 +123,7 @@ class ReplicationStream(asyncio.Protocol):
         elif now() - self._heard_at > self._timeout:
             raise Retryable(f"{self._db.label}: no answer within {self._timeout:g} s", code="unreachable")
         self._arrived.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(timeout, 0.001)):
-                await self._arrived.wait()
+        await wait_for_event(self._arrived, max(timeout, 0.001))
 
     def send_status(self, confirmed: int = 0) -> None:
         """Tell the server up to where it may discard its log, and ask how far it has read."""

@@ -42,6 +42,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.remedies import SET_KEY
+from plugins.concurrency import cancel_and_wait
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.session import MAX_REDIRECTS
@@ -199,9 +200,7 @@ class _ItemEntry(msgspec.Struct):
 
 
 async def _cancel_visits(visits: Collection[_Visit]) -> None:
-    for visit in visits:
-        visit.outcome.cancel()
-    await asyncio.gather(*(visit.outcome for visit in visits), return_exceptions=True)
+    await cancel_and_wait(*(visit.outcome for visit in visits))
 
 
 class _PendingBatch(msgspec.Struct):

@@ -20,6 +20,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
+from plugins.concurrency import cancel_and_wait
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
@@ -120,9 +121,7 @@ class Downloader:
         try:
             return [letter for letter in await asyncio.gather(*downloads) if letter is not None]
         finally:
-            for download in downloads:
-                download.cancel()
-            await asyncio.gather(*downloads, return_exceptions=True)
+            await cancel_and_wait(*downloads)
 
     async def _download_file(self, link: str, *, only_stored: bool) -> Rejected | None:
         self._paths[link] = None

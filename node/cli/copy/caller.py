@@ -20,6 +20,7 @@ from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
 from plugins.caller.source import MANIFEST, SentData, SentPart, locate_request
+from plugins.concurrency import cancel_and_wait
 from plugins.traits import get_traits
 from state.storage.durable import replace_file
 
@@ -79,8 +80,7 @@ class _CallerCopier(Copier):
             await self._finish_transfer()
         finally:
             if self._transfer is not None:
-                self._transfer.cancel()
-                await asyncio.gather(self._transfer, return_exceptions=True)
+                await cancel_and_wait(self._transfer)
             self._channel.close()
 
     async def _finish_transfer(self) -> None:

@@ -48,7 +48,7 @@ from node.cli.copy.losses import (
     list_upserted_tables,
 )
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.private_node import ATTEMPTS, PrivateNode, wait_for_change
+from node.cli.copy.private_node import ATTEMPTS, PrivateNode
 from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
@@ -73,6 +73,7 @@ from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
+from plugins.concurrency import wait_for_event
 from plugins.registry import Registry
 from plugins.traits import TRAITS, get_traits
 from state import merge
@@ -613,7 +614,7 @@ class Copier:
                 await self._wait_for_progress(task)
 
     async def _wait_for_progress(self, task: Task) -> None:  # noqa: ARG002 -- for subclasses
-        await wait_for_change(self._node.changed, POLL_INTERVAL)
+        await wait_for_event(self._node.changed, POLL_INTERVAL)
 
     @property
     def _is_following(self) -> bool:

@@ -8,7 +8,7 @@ import asyncio
 import sys
 import uuid
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -57,17 +57,6 @@ INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""
 ATTEMPTS = 5
 """With the default delays, a copy outlasts a failure of 15 seconds."""
-
-
-async def wait_for_change(changed: asyncio.Event, seconds: float) -> None:
-    """Wait until the event is set, or for this long.
-
-    Do not use `asyncio.wait_for`: in Python 3.11 it drops a cancellation that arrives together with the event, and the
-    copy would then ignore its signal.
-    """
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await changed.wait()
 
 
 class AlertCollector(Service):

@@ -4,7 +4,6 @@ The definitions are compared after a run, when the sinks show the columns that t
 that the user has prepared in the destination. Each end is asked once, however many tables it has.
 """
 
-import asyncio
 import contextlib
 import functools
 from collections.abc import Mapping
@@ -19,6 +18,7 @@ from node.execution.jobs.stale_copies import find_stale_copies
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
 from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
+from plugins.concurrency import gather_results
 from plugins.tables.definitions import (
     STANDALONE_KINDS,
     CopiedPlace,
@@ -65,12 +65,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
         for index in range(len(plugins.facts.spec.sink)):
             is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
             ends.append(await stack.enter_async_context(plugins.open_sink(index)) if is_database else None)
-        results = await asyncio.gather(*map(_read_definitions, ends), return_exceptions=True)
-    definitions = []
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
-        definitions.append(result)
+        definitions = await gather_results(map(_read_definitions, ends))
     original = definitions[0]
     names = {*call.copied, *original.columns, *(item.table for item in original.objects)}
     original.objects = [

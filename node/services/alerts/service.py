@@ -1,7 +1,6 @@
 """Alerts: every node scans its tasks, and one of them sends the messages."""
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
@@ -17,6 +16,7 @@ from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS, WAIT
 from node.services.alerts.steward import AlertSteward, ListAlertGroups
 from node.services.alerts.store import AlertLog, AlertStore
+from plugins.concurrency import cancel_and_wait, wait_for_event
 
 log = get_logger(__name__)
 
@@ -87,9 +87,7 @@ class AlertService(Service):
                 self._scan.backlogs.run(),
             )
         finally:
-            for task in self._steward.sending.values():
-                task.cancel()
-            await asyncio.gather(*self._steward.sending.values(), return_exceptions=True)
+            await cancel_and_wait(*self._steward.sending.values())
 
     async def _repeat_step(self, step: Callable[[], Awaitable[float | None]]) -> None:
         """Call `step` for ever. It may return the minimum pause until its next call; a new `alerts.wait` ends that."""
@@ -99,9 +97,7 @@ class AlertService(Service):
         while True:
             changed.clear()
             pause = max(min_pause, MIN_ROUND_INTERVAL, min(MAX_ROUND_INTERVAL, self.host.settings.get(WAIT) / 6))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await changed.wait()
+            await wait_for_event(changed, pause)
             try:
                 min_pause = await step() or 0.0
             except Exception:  # alerts are needed most when something else is broken

@@ -1,7 +1,6 @@
 """Who did what: each node records the requests that it answered, and any node can show all the logs."""
 
 import asyncio
-import contextlib
 import math
 import secrets
 import time
@@ -27,6 +26,7 @@ from node.services.audit.chain import AuditChain
 from node.services.audit.heads import DAY, AuditHead, AuditHeads
 from node.services.audit.journal import AuditJournal, ReadAuditEntries
 from node.spec.units import parse_duration
+from plugins.concurrency import wait_for_event
 
 T = TypeVar("T")
 
@@ -140,9 +140,8 @@ class AuditService(Service):
     async def run(self) -> None:
         try:
             while True:
-                with contextlib.suppress(TimeoutError):  # the last head is shared even if no entry follows
-                    async with asyncio.timeout(SHARE_INTERVAL):
-                        await self._journal.waiting.wait()
+                # The last head is shared even if no entry follows.
+                await wait_for_event(self._journal.waiting, SHARE_INTERVAL)
                 await asyncio.sleep(FLUSH_DELAY)
                 self._journal.record_skipped_requests()
                 await self._journal.flush()

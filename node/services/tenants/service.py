@@ -25,6 +25,7 @@ from node.services.tenants.deletion import TenantDeletions
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, get_tenant_folder
+from plugins.concurrency import wait_for_event
 
 PATH = "/v1/tenants/{tenant}"
 COUNT_INTERVAL = 0.5
@@ -140,9 +141,7 @@ class TenantService(Service):
                 self._apply_settings()
             with contextlib.suppress(Refused):  # the next round tries again
                 await self._deletions.purge_records()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PURGE_INTERVAL):
-                    await deleted.wait()
+            await wait_for_event(deleted, PURGE_INTERVAL)
 
     async def _count_usage_forever(self) -> None:
         while True:

@@ -44,6 +44,7 @@ from node.sites.uplink.state import Invitation, SiteState, save_state
 from node.sites.uplink.tasks import AssignedTasks
 from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.units import format_duration
+from plugins.concurrency import wait_for_event
 
 if TYPE_CHECKING:
     from node.sites.uplink.forwarder import Forwarder
@@ -215,7 +216,7 @@ class UpstreamAgent:
                     log.warning("the tasks of the main mesh cannot be applied", error=str(error), exc_info=is_bug)
                 self._round_error = str(error)
             self._has_report.set()
-            await _wait_for_event(self._round_due, ROUND_INTERVAL)
+            await wait_for_event(self._round_due, ROUND_INTERVAL)
 
     def _forget_deleted_orphans(self) -> None:
         """Give up the kept assignments whose local task the owner of the site has deleted."""
@@ -278,7 +279,7 @@ class UpstreamAgent:
     # ---- the main mesh
 
     async def _sync_forever(self) -> None:
-        await _wait_for_event(self._has_report, 10.0)
+        await wait_for_event(self._has_report, 10.0)
         backoff = MIN_BACKOFF
         while True:
             self._sync_due.clear()
@@ -293,7 +294,7 @@ class UpstreamAgent:
                 backoff = MIN_BACKOFF
                 await asyncio.sleep(MIN_SYNC_INTERVAL)
                 pause = min(interval, MAX_SYNC_INTERVAL) * random.uniform(0.9, 1) - MIN_SYNC_INTERVAL
-                await _wait_for_event(self._sync_due, pause)
+                await wait_for_event(self._sync_due, pause)
 
     def _record_outage(self, error: Exception) -> None:
         text = f"its answer is not understood ({error})" if isinstance(error, msgspec.DecodeError) else str(error)
@@ -502,9 +503,3 @@ def _summarize_report(report: TaskReport) -> object:
     delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None, backlog.mask_keys)
     problems = (len(report.warnings), bool(report.dead_letters), *backlog.stopped, *report.stopped)
     return report.task, state, report.last_run, report.code, problems, delivery
-
-
-async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()

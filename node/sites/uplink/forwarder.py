@@ -41,6 +41,7 @@ from node.sites.uplink.recovery import Verdict
 from node.sites.uplink.sending import Link, Sender, build_begin, iter_frames
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms, matches_stream
+from plugins.concurrency import wait_for_event
 from sharding.ownership import NO_TOKEN
 from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable
@@ -334,9 +335,7 @@ class Forwarder:
                 delivery.failure = failure
                 delay = MAX_DELAY if failure.blocked else min(MAX_DELAY, delay * 2)
                 wait = max(delay * random.uniform(0.5, 1), getattr(error, "retry_after", None) or 0)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait):
-                    await delivery.wake.wait()
+            await wait_for_event(delivery.wake, wait)
         del self._deliveries[delivery.key]
         self._has_new_log.set()
 

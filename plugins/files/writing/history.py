@@ -22,7 +22,7 @@ import secrets
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -48,6 +48,7 @@ from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.data import SinkContent, is_reload_record
 from collect_node.plugin.remedies import Remedy
 from collect_node.plugin.runs import build_superseded_error, require_position
+from plugins.concurrency import gather_results
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
 
@@ -157,11 +158,7 @@ async def _run_for_tables(tables: Iterable[str], action: Callable[[str], Awaitab
         async with turns:
             return await action(table)
 
-    results = await asyncio.gather(*map(run_action, tables), return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
-    return cast("list[Result]", results)
+    return await gather_results(map(run_action, tables))
 
 
 class FileHistory(Sink[Any], Verifiable, Erasable):

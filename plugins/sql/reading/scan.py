@@ -27,6 +27,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Position, Record, Rejected
 from collect_node.plugin.values import to_json_value
+from plugins.concurrency import cancel_and_wait
 from plugins.sql.database import Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation
@@ -248,8 +249,7 @@ class KeysetScan:
                 if following is None:
                     return
         finally:
-            prefetch.cancel()
-            await asyncio.gather(prefetch, return_exceptions=True)
+            await cancel_and_wait(prefetch)
 
     async def _read_sized_page(
         self, low: Position, end: Position, count: int, max_bytes: int

@@ -1,16 +1,16 @@
-"""A signal stops a copy, whenever it arrives."""
+"""A cancellation ends a wait, whenever it arrives."""
 
 import asyncio
 
 import pytest
 
-from node.cli.copy.private_node import wait_for_change
+from plugins.concurrency import wait_for_event
 
 
 @pytest.mark.parametrize("rounds", range(4))
 async def test_a_cancellation_that_arrives_with_a_change_is_not_lost(rounds: int) -> None:
     changed = asyncio.Event()
-    waiting = asyncio.create_task(wait_for_change(changed, 60))
+    waiting = asyncio.create_task(wait_for_event(changed, 60))
     for _ in range(3):
         await asyncio.sleep(0)
     changed.set()
