@@ -7,7 +7,7 @@ import contextlib
 import re
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -173,19 +173,14 @@ class SqlCatalog(Catalog):
         self.files.delete(location)
         return ""
 
-    @contextlib.asynccontextmanager
-    async def _connect(self, target: str = "") -> AsyncIterator[Database]:
-        db = await connect_database(self._context, target=target, pooled=False)
-        try:
-            yield db
-        finally:
-            await db.close()
+    async def _connect(self, target: str = "") -> Database:
+        return await connect_database(self._context, target=target, pooled=False)
 
     async def _read_location(self) -> str:
         path = self._context.options.parsed_url.path
         if path and not self._context.roots.resolve(path).exists():
             return ""
-        async with self._connect() as db:
+        async with await self._connect() as db:
             return await self._select_location(db) if await db.catalog.describe_table(None, "iceberg_tables") else ""
 
     async def _select_location(self, db: Database, lock: str = "") -> str:
@@ -194,7 +189,7 @@ class SqlCatalog(Catalog):
         return str(rows[0][0]) if rows else ""
 
     async def _create_tables(self) -> None:
-        async with self._connect("iceberg_tables") as db:
+        async with await self._connect("iceberg_tables") as db:
             for name, columns in _SQL_TABLES.items():
                 try:
                     if not await db.catalog.describe_table(None, name):
@@ -204,7 +199,7 @@ class SqlCatalog(Catalog):
                         raise
 
     async def _swap_location(self, expected: str, location: str) -> bool:
-        async with self._connect("iceberg_tables") as db:
+        async with await self._connect("iceberg_tables") as db:
             if not expected:
                 return await self._insert_location(db, location)
             async with db.transaction():

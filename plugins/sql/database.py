@@ -493,6 +493,12 @@ class Database(abc.ABC):
     async def close(self) -> None:
         """Close the connection. A statement that is still running is cancelled."""
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     def fold_case(self, name: str) -> str:
         """Return the name by which the database finds a column. Most databases are case-insensitive."""
         return name.lower()

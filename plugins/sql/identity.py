@@ -54,8 +54,5 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
 
 
 async def _identify_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
-    db = await connect_database(context)
-    try:
+    async with await connect_database(context) as db:
         return await db.catalog.identify_table(schema, name)
-    finally:
-        await db.close()

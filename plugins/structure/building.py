@@ -41,7 +41,8 @@ async def run_phase(
     batches = deque(statements[start : start + size] for start in range(0, len(statements), size))
 
     async def run_batches() -> None:
-        async with contextlib.aclosing(_Builder(await connect(), waits=is_parallel)) as builder:
+        async with await connect() as db:
+            builder = _Builder(db, waits=is_parallel)
             while batches:
                 batch = batches.popleft()
                 await builder.run_batch(batch)
@@ -74,9 +75,6 @@ class _Builder:
     def __init__(self, db: Database, *, waits: bool) -> None:
         self._db = db
         self._settings = POSTGRESQL_SETTINGS + "; SET LOCAL lock_timeout = 0" * waits
-
-    async def aclose(self) -> None:
-        await self._db.close()
 
     async def run_batch(self, batch: Sequence[DdlStatement]) -> None:
         if len(batch) > 1 and self._db.transactional_ddl:

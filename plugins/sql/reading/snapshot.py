@@ -111,11 +111,8 @@ class Holder:
                     self._reason = "it gave way to a statement that changes or locks a table"
 
     async def _is_lock_awaited(self, context: PluginContext) -> bool:
-        other = await connect_database(context, pooled=context.options.query is None)
-        try:
+        async with await connect_database(context, pooled=context.options.query is None) as other:
             return await other.reader.is_lock_awaited([*self._locked])
-        finally:
-            await other.close()
 
     def on_close(self, callback: Callable[[], None]) -> None:
         assert self._watcher is not None

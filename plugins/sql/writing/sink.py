@@ -367,11 +367,10 @@ class SqlSink(
         return group.stored
 
     async def list_references(self, tables: Sequence[str]) -> Mapping[str, References]:
-        db = await connect_database(self.context, target=name_target(self.options.schema, self.options.table))
-        try:
+        async with await connect_database(
+            self.context, target=name_target(self.options.schema, self.options.table)
+        ) as db:
             return await find_references(db, SchemaManager(db, self.context), tables)
-        finally:
-            await db.close()
 
     @classmethod
     async def inspect_sinks(
@@ -405,27 +404,19 @@ class SqlSink(
 
     async def read_definitions(self) -> Definitions:
         table = None if STREAM_PLACEHOLDER in self.options.table else self.options.table
-        db = await connect_sink_reader(self.context)
-        try:
+        async with await connect_sink_reader(self.context) as db:
             return await read_selected_definitions(db, self.options.schema, table)
-        finally:
-            await db.close()
 
     async def list_copies(self, task: str) -> Sequence[str]:
-        db = await connect_sink_reader(self.context)
-        try:
-            async with db.transaction(read_only=True):
-                return await StoredTargets(db, await locate_state(db, self.options.schema)).list_targets(task)
-        finally:
-            await db.close()
+        async with await connect_sink_reader(self.context) as db, db.transaction(read_only=True):
+            return await StoredTargets(db, await locate_state(db, self.options.schema)).list_targets(task)
 
     async def read_content(self, task: str) -> SinkContent:
         schema = self.options.schema
         name = self.options.table
         if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             return SinkContent()
-        db = await connect_sink_reader(self.context, allow_hidden_rows=True)
-        try:
+        async with await connect_sink_reader(self.context, allow_hidden_rows=True) as db:
             table = await db.catalog.describe_table(schema, name)
             where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
             first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
@@ -433,8 +424,6 @@ class SqlSink(
             place = await locate_state(db, schema)
             if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)
-        finally:
-            await db.close()
         history = await self.read_history(task)
         ownership = self._ownership
         is_own = ownership.has_claim(name, TableClaim.PUBLISHED) and not await self._verifier.has_other_count(name)
@@ -496,15 +485,13 @@ class SqlSink(
             db = await connect_database(self.context, target=name_target(options.schema, options.table))
         else:
             db = await connect_sink_reader(self.context)
-        try:
+        async with db:
             state = StateTables(db, await locate_state(db, options.schema), copy.task, name, scope=self.context.scope)
             schemas = SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
             yield TableCopy(
                 db, state, schemas, ownership, copy, name, choose_on_delete(options.on_delete, changes=copy.changes)
             )
-        finally:
-            await db.close()
 
     async def take_over(self, task: str) -> None:
         async with (await self._ensure_connected(task)).transaction():
@@ -585,12 +572,9 @@ class SqlSink(
 
     async def execute_sql(self, script: str, seconds: float) -> None:
         context = msgspec.structs.replace(self.context, options=msgspec.structs.replace(self.options, timeout=seconds))
-        db = await connect_database(context, target=self.options.table, pooled=False)
-        try:
+        async with await connect_database(context, target=self.options.table, pooled=False) as db:
             if not await db.execute_script(script):
                 raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")
-        finally:
-            await db.close()
 
     async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
