@@ -14,7 +14,6 @@ A part is a top-level key, a key of a section, an option of the source or the si
 
 import functools
 import importlib.metadata
-from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -28,6 +27,7 @@ from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS, drop_default_sections
 from plugins.entry_points import OWN_PACKAGE
+from plugins.options.texts import walk_texts
 from plugins.registry import Registry
 from state.commands import ChangeLimits, ChangeRetryPolicy, ReplaceSpec, SetPriority
 from state.facts import LOST_SPEC
@@ -219,7 +219,7 @@ def _find_new_error(merged: Table, sides: tuple[Table, Table]) -> str:
 
 def _list_errors(spec: Table) -> list[tuple[str, str]]:
     """Check a spec as a submit does, in a mesh that has all that it names. So the answer is the same on every node."""
-    words = frozenset(_list_texts(spec))
+    words = frozenset(text for _, text in walk_texts(spec))
     roots = {split_path(word)[0]: True for word in words}
     context = SpecContext(roots=roots, secrets=words, programs=words, nodes=words, voters=MIN_PAUSE_REPLICAS)
     unbound = msgspec.json.decode(msgspec.json.encode(spec))  # the check changes its input
@@ -231,14 +231,6 @@ def _list_errors(spec: Table) -> list[tuple[str, str]]:
     except InvalidSpec as error:
         return [(item.pointer, item.message) for item in error.items]
     return []
-
-
-def _list_texts(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _list_texts(item)
 
 
 @functools.cache

@@ -7,7 +7,6 @@ records, so that a token does not wait behind a slow sink, and is stored even if
 import asyncio
 import contextlib
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +14,13 @@ import msgspec
 
 from collect_node.plugin import PluginContext
 from plugins.concurrency import wait_for_event
+from plugins.options.texts import ValuePath, walk_texts
 
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the config file."""
 MAX_MESSAGE_BYTES = 1 << 20
 REFRESH_TOKEN = re.compile(r"refresh[-_]?token", re.IGNORECASE)
 _MARKER = b'"CONNECTOR_CONFIG"'
-
-OptionPath = tuple[str | int, ...]
 
 
 class ConfigWatcher:
@@ -32,8 +30,8 @@ class ConfigWatcher:
         self._context = context
         self._file = file
         self._text = text
-        self._values = dict(_walk_texts(msgspec.json.decode(self._text), ()))
-        self._changes: dict[OptionPath, str] = {}
+        self._values = dict(walk_texts(msgspec.json.decode(self._text)))
+        self._changes: dict[ValuePath, str] = {}
         self._partial_line = b""
         self._closing = asyncio.Event()
         self._task = asyncio.create_task(self._store_changes())
@@ -60,7 +58,7 @@ class ConfigWatcher:
         await asyncio.shield(self._task)
 
     def _note_changes(self, config: Any) -> None:
-        for path, value in _walk_texts(config, ()):
+        for path, value in walk_texts(config):
             if value and self._values.get(path, value) != value:
                 self._values[path] = self._changes[path] = value
 
@@ -73,7 +71,7 @@ class ConfigWatcher:
             await wait_for_event(self._closing, POLL_INTERVAL)
             self.scan_file()
 
-    async def _store_value(self, path: OptionPath, value: str) -> None:
+    async def _store_value(self, path: ValuePath, value: str) -> None:
         context = self._context
         option = ".".join(map(str, ("config", *path)))
         try:
@@ -94,11 +92,3 @@ class ConfigWatcher:
             )
             context.warn(text)
             await context.alert(f"{text}. You may have to authorize the connector again", critical=True)
-
-
-def _walk_texts(value: Any, path: OptionPath) -> Iterator[tuple[OptionPath, str]]:
-    if isinstance(value, str):
-        yield path, value
-    elif isinstance(value, dict | list):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _walk_texts(inner, (*path, key))

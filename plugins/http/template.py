@@ -18,6 +18,7 @@ from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
 from plugins.options.decoding import find_nearest_name
+from plugins.options.texts import walk_texts
 from plugins.records.formats import EPOCHS, compile_layout
 
 PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
@@ -35,7 +36,7 @@ _URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
 
 def find_placeholders(template: Any) -> dict[str, str | None]:
     """Return the placeholders in a text, or in all texts of a JSON value, with their formats."""
-    return {match[1]: match[2] for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text)}
+    return {match[1]: match[2] for _, text in walk_texts(template) for match in _PLACEHOLDER.finditer(text)}
 
 
 def is_time_format(form: str) -> bool:
@@ -45,14 +46,14 @@ def is_time_format(form: str) -> bool:
 
 def find_unknown_formats(template: Any) -> Iterator[str]:
     """Yield the placeholders whose format is neither a first value nor the format of a time."""
-    for match in (match for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text)):
+    for match in (match for _, text in walk_texts(template) for match in _PLACEHOLDER.finditer(text)):
         if match[2] and match[1] not in PAGING_PLACEHOLDERS and not is_time_format(match[2]):
             yield match[0]
 
 
 def find_misspelling(template: Any) -> str | None:
     """Describe a text that looks like a placeholder but is not one, or return None if there is no such text."""
-    for text in _iter_strings(template):
+    for _, text in walk_texts(template):
         if (match := _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)) and not _PLACEHOLDER.fullmatch(text):
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
@@ -127,11 +128,3 @@ def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
     if form in ("epoch", "epoch_ms"):
         return key[1] // (10**9 if form == "epoch" else 10**6)
     return (EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
-
-
-def _iter_strings(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _iter_strings(item)

@@ -4,6 +4,7 @@
     kinds             the options whose change never makes a task start over
     reference         describes options for `collect plugins show` and for the documentation
     credential_names  decides which names of options, headers and settings hold a credential
+    texts             finds the strings in nested options
     masking           hides the values of secrets in text
 
 May import only `collect_node`.
