@@ -888,14 +888,9 @@ class DatabaseWriter(DatabaseRole[D_co]):
         """Set some columns of the rows with these keys. All values are from `encode_column`."""
         for identity, row in zip(keys, rows, strict=True):
             where = match_keys(self._db, key, [identity], self.bind_encoded)
-            assignments = []
-            values = []
-            for column, value in zip(columns, row, strict=True):
-                placeholder, *parameters = ("NULL",) if value is None else self.bind_encoded(column, value)
-                assignments.append(f"{column.quoted} = {placeholder}")
-                values += parameters
-            statement = f"UPDATE {table} SET {', '.join(assignments)} WHERE {where.text}"  # noqa: S608 -- quoted
-            await self._db.execute(statement, *values, *where.values)
+            assigned = build_assignments(self._db, columns, row)
+            statement = f"UPDATE {table} SET {assigned.text} WHERE {where.text}"  # noqa: S608 -- quoted
+            await self._db.execute(statement, *assigned.values, *where.values)
 
     def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
         """Build an UPDATE that takes its `values` from the matching rows of an `other` table. All names are quoted."""
@@ -1074,6 +1069,17 @@ def join_and(conditions: Iterable[SqlCondition]) -> SqlCondition:
 def _join_conditions(operator: str, conditions: Sequence[SqlCondition]) -> SqlCondition:
     text = operator.join(f"({condition.text})" for condition in conditions)
     return SqlCondition(text, tuple(value for condition in conditions for value in condition.values))
+
+
+def build_assignments(db: Database, columns: Sequence[Column], row: Row) -> SqlCondition:
+    """Build the list that follows SET. `row`: a value from `encode_column` for each column."""
+    assignments = []
+    values = []
+    for column, value in zip(columns, row, strict=True):
+        placeholder, *parameters = ("NULL",) if value is None else db.writer.bind_encoded(column, value)
+        assignments.append(f"{column.quoted} = {placeholder}")
+        values += parameters
+    return SqlCondition(", ".join(assignments), tuple(values))
 
 
 def match_keys(

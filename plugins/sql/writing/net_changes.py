@@ -14,7 +14,7 @@ from typing import Any
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, join_and
+from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, build_assignments, join_and
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.writer import ROWS_PER_STATEMENT, ShardWriter, TableWrite, build_soft_delete
 
@@ -133,14 +133,9 @@ class ChangeWriter(ShardWriter):
         stored = self._copy_batch(schema, []).schema
         fitted = await self._fit_batch(name, Batch("", [values], None, None, schema=stored), partial=True)
         columns, [row] = await self._encode_fields(TableWrite(name, [values], fitted.values), [*values])
-        assignments = []
-        parameters = []
-        for column, value in zip(columns, row, strict=True):
-            placeholder, *bound = ("NULL",) if value is None else self.db.writer.bind_encoded(column, value)
-            assignments.append(f"{column.quoted} = {placeholder}")
-            parameters += bound
+        assigned = build_assignments(self.db, columns, row)
         table = await self.schemas.quote_only(name)
-        return SqlCondition(f"UPDATE {table} SET {', '.join(assignments)}", tuple(parameters))
+        return SqlCondition(f"UPDATE {table} SET {assigned.text}", assigned.values)
 
     async def prepare_changes(self, name: str, changes: NetChanges) -> list[TableWrite]:
         """Return the writes for changes, in their order. Call it outside of transactions."""

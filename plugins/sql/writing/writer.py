@@ -41,7 +41,7 @@ from collect_node.plugin.tables import (
 )
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
-from plugins.sql.database import Column, Database, ExtendedLines, ForeignKey, TableSchema, match_keys
+from plugins.sql.database import Column, Database, ExtendedLines, ForeignKey, TableSchema, build_assignments, match_keys
 from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_scope_key_error, decode_batch
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -705,12 +705,12 @@ class ShardWriter(SinkPart):
                 elif on_delete == "soft_delete":
                     await db.execute(*build_soft_delete(db, only, where.text), *where.values)
                 else:
-                    bound = {
-                        columns[field].quoted: db.writer.bind_encoded(columns[field], value) for field, value in changes
-                    }
-                    listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
-                    values = [value for _, value in bound.values()]
-                    await db.execute(f"UPDATE {only} SET {listed} WHERE {where.text}", *values, *where.values)
+                    assigned = build_assignments(
+                        db, [columns[field] for field, _ in changes], [value for _, value in changes]
+                    )
+                    await db.execute(
+                        f"UPDATE {only} SET {assigned.text} WHERE {where.text}", *assigned.values, *where.values
+                    )
 
     async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
         columns = await self.schemas.describe_columns(table)
