@@ -48,10 +48,6 @@ def is_stream_pattern(pattern: str) -> bool:
     return bool(_WILDCARDS.search(pattern))
 
 
-def matches_stream(pattern: str, name: str) -> bool:
-    return matches_name(pattern, name)
-
-
 def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
     """Merge the `[streams]` tables that match a stream. The more specific table wins, and their transforms add up."""
     patterns = list_matching_patterns(spec.streams, name) if name and spec.streams else []
@@ -72,7 +68,7 @@ def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
 
 def find_last_reset(resets: Mapping[str, int], name: str) -> int:
     """Return the revision at which the user last refreshed a stream; 0: never. `resets`: see `Job.stream_resets`."""
-    return max((revision for pattern, revision in resets.items() if matches_stream(pattern, name)), default=0)
+    return max((revision for pattern, revision in resets.items() if matches_name(pattern, name)), default=0)
 
 
 def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> str:

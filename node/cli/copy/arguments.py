@@ -30,7 +30,7 @@ from node.cli.passwords import complete_connection
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
-from node.spec.streams import is_stream_pattern, matches_stream, name_stream_folder
+from node.spec.streams import is_stream_pattern, name_stream_folder
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
@@ -38,7 +38,7 @@ from plugins.files.outputs import MANIFEST_FILE
 from plugins.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.options.decoding import list_secrets
 from plugins.registry import Registry
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, qualify_name
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, matches_name, qualify_name
 from plugins.traits import get_traits
 
 Table = dict[str, Any]
@@ -120,9 +120,9 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
     if not (folders := list_table_folders(arguments.source)):
         return {}
     for pattern in arguments.tables:
-        if not any(matches_stream(pattern, name) for name in folders):
+        if not any(matches_name(pattern, name) for name in folders):
             raise UsageError(f"--table {pattern}: {arguments.source} has no such table; it has {', '.join(folders)}")
-    names = [name for name in folders if any(matches_stream(pattern, name) for pattern in arguments.tables or ["*"])]
+    names = [name for name in folders if any(matches_name(pattern, name) for pattern in arguments.tables or ["*"])]
     if len(names) > 1:
         sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
         if sink["plugin"] == CALLER:

@@ -160,11 +160,7 @@ def is_foreign_file(target: Path, origin: str) -> bool:
 
 def has_rows(target: Path) -> bool:
     """Check whether the file has content, and is not a copy without rows, such as a header alone."""
-    if (version := _read_version(target)) is None or not version[0]:
-        return False
-    with contextlib.suppress(OSError):
-        return hash_value([_NO_ROWS, version]) not in _locate_receipt(target).read_text().split()
-    return True
+    return is_foreign_file(target, _NO_ROWS)
 
 
 def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> None:

@@ -87,7 +87,6 @@ class QuorumLeases:
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
         self.founded = founded
         self.live: frozenset[NodeId] = frozenset()
-        self._rng = rng
         self.now = 0.0
         """The time of the last event."""
         self._present: dict[NodeId, Candidate] = {}

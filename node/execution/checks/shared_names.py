@@ -17,6 +17,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import ShardTransforms, check_batch_type
 from node.spec import streams
+from plugins.tables.names import matches_name
 
 MAX_SAMPLED_SHARDS = 16
 _TABLES = "\0tables"
@@ -101,7 +102,7 @@ class _NameSearch:
         if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
             return
         for pattern in unbound:
-            if not any(streams.matches_stream(pattern, name) for name in existing):
+            if not any(matches_name(pattern, name) for name in existing):
                 raise Permanent(f"has no table {pattern!r}; {suggest_name(pattern, existing)}", code="options")
             binder.record_match(_TABLES, pattern)
 
@@ -124,7 +125,7 @@ class _NameSearch:
                 raise Permanent(message, code="options")
             binder.record_match(_TABLES, name)
         for pattern in self._list_hiding_patterns():
-            if any(streams.matches_stream(pattern, name) for name in tables):
+            if any(matches_name(pattern, name) for name in tables):
                 binder.record_match(_TABLES, pattern)
             elif not binder.is_bound(_TABLES, pattern):
                 message = f"no table matches {pattern!r}, whose fields [streams] hides; {suggest_name(pattern, tables)}"

@@ -32,6 +32,7 @@ from node.spec import streams
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable, format_part, parse_part
 from plugins.diff import results
 from plugins.diff.comparison import MAX_KEPT_KEYS
+from plugins.tables.names import matches_name
 from state.facts import make_shard_key, split_shard_key
 
 RESULT_BYTES = 3 << 20
@@ -247,14 +248,12 @@ async def _select_streams(subject: Subject) -> list[str]:
         name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
     ]
     for pattern in patterns:
-        if not any(streams.matches_stream(pattern, name or label) for name in names):
+        if not any(matches_name(pattern, name or label) for name in names):
             known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
             raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
     if not names:
         raise Permanent("the source has no stream to compare", code="no-stream")
-    return [
-        name for name in names if any(streams.matches_stream(pattern, name or label) for pattern in patterns or "*")
-    ]
+    return [name for name in names if any(matches_name(pattern, name or label) for pattern in patterns or "*")]
 
 
 async def _list_repair_losses(

@@ -12,7 +12,7 @@ from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
 from node.systems import load_systems
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.tables.names import INTERNAL_PREFIX, matches_name
 
 _NARROWING_OPTIONS = frozenset({"exclude", "key", "query", "stream"})
 
@@ -53,7 +53,7 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
         columns = {} if table.missing else discovered[name].schema.index_fields()
         if cursor and (cursor in columns or not (columns and plugin.declares_fields)):
             table.task_cursor = cursor
-        if pattern := next((pattern for pattern in patterns if streams.matches_stream(pattern, name)), None):
+        if pattern := next((pattern for pattern in patterns if matches_name(pattern, name)), None):
             table.skipped = f"the source excludes {pattern}"
         if not name.startswith(INTERNAL_PREFIX):
             tables.append(table)

@@ -80,11 +80,11 @@ from node.spec.streams import (
     has_placeholder,
     is_stream_pattern,
     list_changed_rules,
-    matches_stream,
     selects_stream,
 )
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry, UnknownPlugin
+from plugins.tables.names import matches_name
 from sharding.ids import parse_task_id
 from state import merge
 from state.commands import (
@@ -820,7 +820,7 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
     if position := find_change_position(reader.live_task):
         names = set(position.tables)
     for pattern in options.streams:
-        if pattern not in names and not any(matches_stream(pattern, name) for name in names):
+        if pattern not in names and not any(matches_name(pattern, name) for name in names):
             hint = (
                 "`collect show TASK` lists its streams"
                 if names

@@ -43,9 +43,8 @@ from node.spec.companions import (
     read_comparison,
 )
 from node.spec.model import RequestBody
-from node.spec.streams import matches_stream
 from plugins.registry import Registry
-from plugins.tables.names import check_patterns
+from plugins.tables.names import check_patterns, matches_name
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES, StartRun
@@ -259,7 +258,7 @@ def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comp
     patterns = comparison.streams or ["*"]
     names = [stream.name for stream in last.streams]
     return last.list_losses(
-        [name for name in names if not name or any(matches_stream(pattern, name) for pattern in patterns)]
+        [name for name in names if not name or any(matches_name(pattern, name) for pattern in patterns)]
     )
 
 

@@ -40,8 +40,9 @@ from node.sites.uplink.buffer import BUFFER_FILE, Buffer, Entry, Log, LogKey
 from node.sites.uplink.recovery import Verdict
 from node.sites.uplink.sending import Link, Sender, build_begin, iter_frames
 from node.spec.masks import list_mask_secrets
-from node.spec.streams import list_all_transforms, matches_stream
+from node.spec.streams import list_all_transforms
 from plugins.concurrency import wait_for_event
+from plugins.tables.names import matches_name
 from sharding.ownership import NO_TOKEN
 from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable
@@ -636,7 +637,7 @@ def _describe_failure(error: Exception) -> DeliveryFailed:
 
 
 def _count_stream_refreshes(assignment: Assignment, stream: str) -> int:
-    return sum(count for name, count in assignment.stream_refreshes.items() if matches_stream(name, stream))
+    return sum(count for name, count in assignment.stream_refreshes.items() if matches_name(name, stream))
 
 
 def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from collect_node.plugin import Permanent, PluginContext, RunSummary
 from collect_node.plugin.tables import OnDelete
 from plugins.capabilities import References
-from plugins.sql.database import MAX_GROUP_TABLES, Database
+from plugins.sql.database import Database, split_tables
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.ownership import TableOwnership
@@ -26,8 +26,7 @@ from plugins.sql.writing.verify import SqlVerifier
 async def find_references(db: Database, schemas: SchemaManager, names: Sequence[str]) -> dict[str, References]:
     """Describe how some tables, which may be missing, are connected to others."""
     references = {name: References(place=schemas.quote_table(name), short_name=strip_schema(name)) for name in names}
-    for start in range(0, len(names), MAX_GROUP_TABLES):
-        group = names[start : start + MAX_GROUP_TABLES]
+    for group in split_tables(names):
         async with db.combine_statements():
             plain = await db.catalog.find_plain_tables(schemas.schema, group)
             for name in await db.catalog.describe_tables(schemas.schema, sorted({*group} - plain)):
