@@ -26,8 +26,8 @@ from plugins.sql.database import (
     Database,
     DatabaseCatalog,
     DatabaseEditor,
-    DatabaseReader,
     DatabaseWriter,
+    DigestingReader,
     FetchRows,
     Row,
     RowPage,
@@ -41,7 +41,6 @@ from plugins.sql.database import (
     TableSurvey,
     WriteRules,
     digest_file_versions,
-    fetch_digests,
     group_rows,
     join_and,
 )
@@ -321,19 +320,17 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         )
 
 
-class DuckdbReader(DatabaseReader[Duckdb]):
+class DuckdbReader(DigestingReader[Duckdb]):
     async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- the contract's
         return f"a snapshot would have kept other programs from writing to {self._db.label}"
 
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
         return {"": digest_file_versions(self._db.settings.file, ".wal")}
 
-    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
-        return f"{count} {total}"
-
-    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
+    def _select_digest(self, columns: Sequence[Column]) -> str:
+        """The function `hash` is faster, but its values may change with the version of DuckDB."""
+        values = ", ".join(column.quoted for column in columns)
+        return f"count(*), sum(md5_number_lower(row({values})::VARCHAR))::VARCHAR"
 
     def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
         return column
@@ -541,11 +538,6 @@ class DuckdbWriter(DatabaseWriter[Duckdb]):
 def _has_words(definition: str, pattern: str) -> bool:
     """Search the definition of a table, without its names and texts."""
     return re.search(rf"\b({pattern})\b", re.sub(rf"{_NAME}|'[^']*'", "", definition)) is not None
-
-
-def _select_digest(columns: Sequence[Column]) -> str:
-    """The function `hash` is faster, but its values may change with the version of DuckDB."""
-    return f"count(*), sum(md5_number_lower(row({', '.join(column.quoted for column in columns)})::VARCHAR))::VARCHAR"
 
 
 def _build_table(values: Mapping[str, Sequence[Any]], columns: Sequence[Column]) -> "pa.Table":

@@ -38,8 +38,8 @@ from plugins.sql.database import (
     Column,
     DatabaseCatalog,
     DatabaseEditor,
-    DatabaseReader,
     DatabaseWriter,
+    DigestingReader,
     FetchRows,
     Row,
     RowPage,
@@ -52,7 +52,6 @@ from plugins.sql.database import (
     TableSequence,
     WriteRules,
     build_lock_wait_error,
-    fetch_digests,
     group_rows,
     split_tables,
 )
@@ -783,7 +782,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         return await self._select_for_tables(_JSON_COLUMNS, schema, names) if self._db.is_mariadb else ()
 
 
-class MysqlReader(DatabaseReader[Mysql]):
+class MysqlReader(DigestingReader[Mysql]):
     def __init__(self, db: Mysql) -> None:
         super().__init__(db)
         self._created: dict[TableName, Sequence[Row]] = {}
@@ -909,12 +908,9 @@ class MysqlReader(DatabaseReader[Mysql]):
         )
         return dict(map(tuple, rows))
 
-    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
-        return f"{count} {total}"
-
-    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
+    def _select_digest(self, columns: Sequence[Column]) -> str:
+        values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
+        return f"COUNT(*), SUM(CRC32(CONCAT_WS(',', {values})))"
 
 
 class MysqlEditor(DatabaseEditor[Mysql]):
@@ -1276,11 +1272,6 @@ def _get_key_type(field: Any) -> str:
     if field.type_code == FieldType.DOUBLE and field.scale <= MAX_SCALE:
         return f"double {field.scale}"
     return {FieldType.FLOAT: "float", FieldType.YEAR: "year", FieldType.BIT: "bit"}.get(field.type_code, "")
-
-
-def _select_digest(columns: Sequence[Column]) -> str:
-    values = ", ".join(f"COALESCE(CRC32({column.select}), -1)" for column in columns)
-    return f"COUNT(*), SUM(CRC32(CONCAT_WS(',', {values})))"
 
 
 def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str, TableIndex]]:

@@ -44,8 +44,8 @@ from plugins.sql.database import (
     Connect,
     DatabaseCatalog,
     DatabaseEditor,
-    DatabaseReader,
     DatabaseWriter,
+    DigestingReader,
     ExtendedLines,
     FetchRows,
     OpenTransaction,
@@ -62,7 +62,6 @@ from plugins.sql.database import (
     TableSurvey,
     WriteRules,
     build_lock_wait_error,
-    fetch_digests,
     group_rows,
     split_tables,
 )
@@ -611,7 +610,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         )
 
 
-class PostgresqlReader(DatabaseReader[Postgresql]):
+class PostgresqlReader(DigestingReader[Postgresql]):
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         if column.kind == "binary":
             return f"decode({PLACEHOLDER}::text, 'base64')", value
@@ -689,9 +688,9 @@ class PostgresqlReader(DatabaseReader[Postgresql]):
         await snapshot.find_holders()
         return snapshot
 
-    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
-        [[count, total]] = await self._db.fetch_rows(f"SELECT {_select_digest(columns)} FROM {table}")
-        return f"{count} {total}"
+    def _select_digest(self, columns: Sequence[Column]) -> str:
+        """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
+        return f"count(*), sum({postgresql_values.build_row_hash(columns)})"
 
     async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
         """The server takes tables without statistics for large, and would compile a query on many for seconds."""
@@ -699,7 +698,7 @@ class PostgresqlReader(DatabaseReader[Postgresql]):
             return {}
         async with self._db.combine_statements():
             await self._db.execute("SET LOCAL jit = off")
-            return await fetch_digests(self._db, schema, {name: _select_digest(columns[name]) for name in columns})
+            return await super().digest_tables(schema, columns)
 
 
 class PostgresqlEditor(DatabaseEditor[Postgresql]):
@@ -1177,11 +1176,6 @@ def _number_placeholders(statement: str) -> str:
 
 def _hash_target(target: str) -> int:
     return int.from_bytes(hashlib.blake2b(target.encode(), digest_size=7).digest())
-
-
-def _select_digest(columns: Sequence[Column]) -> str:
-    """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
-    return f"count(*), sum({postgresql_values.build_row_hash(columns)})"
 
 
 def _build_table_schema(

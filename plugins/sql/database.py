@@ -756,6 +756,27 @@ class DatabaseReader(DatabaseRole[D_co]):
         return ""
 
 
+class DigestingReader(DatabaseReader[D_co]):
+    """A reader whose database computes the digests of tables itself, many of them in one statement."""
+
+    @abc.abstractmethod
+    def _select_digest(self, columns: Sequence[Column]) -> str:
+        """Build the SQL for the number of rows, and for the sum of their hashes."""
+
+    async def digest_table(self, table: str, columns: Sequence[Column]) -> str:
+        [[count, total]] = await self._db.fetch_rows(f"SELECT {self._select_digest(columns)} FROM {table}")  # noqa: S608 -- quoted
+        return f"{count} {total}"
+
+    async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
+        names = [*columns]
+        parts = (
+            f"SELECT {index}, {self._select_digest(columns[name])} FROM {self._db.quote_table(schema, name)}"  # noqa: S608 -- quoted
+            for index, name in enumerate(names)
+        )
+        rows = await self._db.fetch_rows(" UNION ALL ".join(parts)) if names else ()
+        return {names[index]: f"{count} {total}" for index, count, total in rows}
+
+
 class DatabaseEditor(DatabaseRole[D_co]):
     """Chooses the declarations of columns, and creates and changes schemas and tables."""
 
@@ -1032,14 +1053,6 @@ def group_rows(rows: Iterable[Row]) -> Mapping[Any, list[Row]]:
     for key, *values in rows:
         groups[key].append(tuple(values))
     return groups
-
-
-async def fetch_digests(db: Database, schema: str | None, selections: Mapping[str, str]) -> dict[str, str]:
-    """Fetch the digests of tables in one statement. `selections`: by table, the SQL for its row count and its sum."""
-    names = [*selections]
-    parts = (f"SELECT {n}, {selections[name]} FROM {db.quote_table(schema, name)}" for n, name in enumerate(names))  # noqa: S608 -- quoted
-    rows = await db.fetch_rows(" UNION ALL ".join(parts)) if names else ()
-    return {names[index]: f"{count} {total}" for index, count, total in rows}
 
 
 def build_lock_wait_error(message: str) -> Retryable:
