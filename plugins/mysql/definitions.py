@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from plugins.mysql import types
+from plugins.mysql.statements import unquote_name
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.tables.definitions import Definitions
@@ -69,9 +70,9 @@ def collect_privileges(grants: Iterable[str], schema: str, *, has_wildcards: boo
     """Do what `read_privileges` does, for the result of `read_grants`."""
     privileges: dict[str, set[str]] = {}
     for verb, listed, database, table in (match.groups() for match in map(_GRANT.match, grants) if match):
-        pattern = _unquote_name(database)
+        pattern = unquote_name(database)
         if database == "*" or pattern == schema or (has_wildcards and _matches_database(pattern, schema)):
-            held = privileges.setdefault(_unquote_name(table), set())
+            held = privileges.setdefault(unquote_name(table), set())
             named = {privilege.strip() for privilege in listed.split(",")}
             if verb == "GRANT":
                 held |= named
@@ -84,11 +85,6 @@ def _matches_database(pattern: str, name: str) -> bool:
     """A grant may name databases with the wildcards of LIKE."""
     parts = ({"%": ".*", "_": "."}.get(part) or re.escape(part[-1]) for part in re.findall(r"\\?.", pattern))
     return re.fullmatch("".join(parts), name) is not None
-
-
-def _unquote_name(name: str) -> str:
-    quote = name[0]
-    return name[1:-1].replace(quote * 2, quote) if quote in '`"' else name
 
 
 def _decode_text(value: Any) -> Any:
