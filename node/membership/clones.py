@@ -146,4 +146,4 @@ def list_join_addresses(roster: Roster) -> list[str]:
 
 
 def _sample_members(members: list[str]) -> list[str]:
-    return random.sample(members, min(len(members), MAX_ASKED_MEMBERS))
+    return random.SystemRandom().sample(members, min(len(members), MAX_ASKED_MEMBERS))
