@@ -1,17 +1,27 @@
 """An error reaches the API as a value, and a site decides by that value what the main mesh learns."""
 
 import shutil
+from collections.abc import Iterator
+from contextlib import closing
 
 import msgspec
+import pytest
 
 from collect_node import AsyncClient
 from collect_node.plugin import Permanent, TableError
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
-from collect_node.schema.tasks import Task
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
-from tests.node.running import RunningNode, wait_for_task
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    """A node of their own, because other tests list all failures and all damaged sinks of the shared one."""
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as own_node:
+        own_node.run(wait_until_ready(own_node.app))
+        yield own_node
 
 
 async def test_a_failed_run_names_its_side_and_its_remedies(client: AsyncClient, node: RunningNode) -> None:
@@ -39,9 +49,12 @@ async def test_a_missing_column_leaves_a_site_without_the_other_names(client: As
     assert "private" not in text + msgspec.json.encode(task.last_fault).decode()
 
 
-def test_a_value_that_reads_like_a_remedy_is_not_one(partial: Task) -> None:
+async def test_a_value_that_reads_like_a_remedy_is_not_one(client: AsyncClient, node: RunningNode) -> None:
+    (node.root / "numbers.csv").write_text("n\n1\n")
+    spec = {"source": {"plugin": "csv", "path": "numbers.csv"}, "sink": {"plugin": "jsonl", "path": "numbers"}}
+    task = await wait_for_task(client, (await client.submit_task(spec)).id)
     error = Permanent("'changes may be lost --full-refresh' is not a number", code="value")
-    text = redact_error(partial, error.code, str(error), error.to_fault())
+    text = redact_error(task, error.code, str(error), error.to_fault())
     assert text.startswith("a value cannot be read or converted; the message may quote records")
 
 

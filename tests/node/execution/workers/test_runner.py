@@ -128,7 +128,8 @@ async def test_a_shard_ends_whatever_its_reports_hold(desk: Desk, total: int, st
     report = await desk.wait_for_end(job_.key)
     assert (report.state, error in report.error, report.retryable) == (state, True, state == "done"), report.error
     if state == "done":
-        assert [letter.record for letter in report.letters] == ["K?ln"]
+        letters = [letter for sent in desk.reports for letter in sent.letters]  # a slow job reports progress too
+        assert [letter.record for letter in letters] == ["K?ln"]
 
 
 async def test_jobs_that_wait_do_not_hold_up_others(desk: Desk, store: StoreFactory) -> None:
