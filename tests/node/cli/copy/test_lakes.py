@@ -59,7 +59,7 @@ def test_plain_files_are_not_written_into_a_table(lake_format: str) -> None:
     before = set(Path("lake").rglob("*"))
     result = run_copy("a.csv", "lake/", "--yes")
     assert result.returncode != 0
-    assert f"use the sink {lake_format}" in result.stderr
+    assert f"write {lake_format}: before the path" in result.stderr
     assert set(Path("lake").rglob("*")) == before
 
 
