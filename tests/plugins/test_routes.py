@@ -30,6 +30,7 @@ from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import make_request
 from tests.plugins.test_deadlines import FOR_EVER, PLUGINS, prepare_server
 from tests.ports import reserve_ports
+from tests.processes import find_child
 from tests.servers import find_program, run_mariadb, run_mongodb, run_postgresql, run_redis, run_sshd
 
 pytestmark = pytest.mark.slow
@@ -108,7 +109,7 @@ async def test_a_broken_tunnel_resets_its_connections_and_is_reopened(tmp_path: 
     with run_sshd(tmp_path) as ssh:
         async with serve_echo(ssh) as (tunnel, port):
             reader, writer = await asyncio.open_connection(sock=await tunnel.open_socket("127.0.0.1", port))
-            [server] = [child for child in psutil.Process().children() if str(tmp_path) in " ".join(child.cmdline())]
+            server = find_child(str(tmp_path))
             for session in server.children(recursive=True):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     session.kill()

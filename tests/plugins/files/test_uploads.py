@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import psutil
 import pytest
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from tests.plugins.files.test_file_sinks import make_batch
 from tests.plugins.files.test_remote_files import CSV, ROWS, collect_records
 from tests.plugins.files.test_tidy_folders import Task, make_rows
 from tests.plugins.sample_data import make_request
+from tests.processes import find_child
 from tests.servers import AZURE_KEY, run_sshd, sign_for_azure
 
 
@@ -158,7 +158,7 @@ async def test_a_cut_connection_and_a_full_disk_lose_nothing(tmp_path: Path) -> 
             await task.write_shard(0, "0", make_rows(range(50_000)), step=50_000)
         sink, _ = await task.open_shard(0)
         await sink.write(make_batch(make_rows([1, 2]), None, 2))
-        (daemon,) = (child for child in psutil.Process().children() if str(ssh.port) in " ".join(child.cmdline()))
+        daemon = find_child(str(ssh.port))
         for process in daemon.children(recursive=True):
             process.suspend()
         commit = asyncio.create_task(sink.commit(None, Checkpoint(2)))

@@ -16,6 +16,7 @@ import pytest
 
 from collect_node import CopyFailed, InvalidInput, read
 from tests.node.client.data.conftest import list_leftovers
+from tests.processes import find_child
 
 pytestmark = pytest.mark.slow
 LARGE_ROWS = 100_000
@@ -65,8 +66,7 @@ def test_a_worker_that_dies_neither_loses_nor_repeats_rows() -> None:
 
 
 def find_command() -> psutil.Process:
-    (command,) = (child for child in psutil.Process().children() if "--arguments-from-stdin" in child.cmdline())
-    return command
+    return find_child("--arguments-from-stdin")
 
 
 def test_a_stream_waits_for_its_reader_and_cleans_up_when_it_is_dropped() -> None:
