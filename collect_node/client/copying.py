@@ -45,6 +45,7 @@ def copy(
     compute: Mapping[str, str] | None = None,
     sink_table: str | None = None,
     incremental: str | None = None,
+    write_mode: Literal["replace", "append", "upsert"] | None = None,
     key: str | Iterable[str] = (),
     transform: Transforms = (),
     limit: int | None = None,
@@ -87,6 +88,8 @@ def copy(
         compute: The columns to add or replace, each with its SQL expression: `{"total": "price * qty"}`.
         sink_table: The name of the table or subfolder in the sink. Required to copy data into a database.
         incremental: A column that grows. The next call copies only newer rows.
+        write_mode: Replace the rows that the sink has, add to them, or update them by key. It is needed if the sink
+            has other data than an earlier copy of this source.
         key: The columns by which a database sink updates its rows.
         transform: A function that gets each row as a dict, and returns a dict, several, or None to drop the row. If its
             parameter is annotated with `pyarrow.Table`, it gets and returns batches. It runs in a thread of this
@@ -119,7 +122,7 @@ def copy(
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
-        "keep-slot": keep_slot, "stream": stream,
+        "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode,
     }  # fmt: skip
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:

@@ -63,6 +63,7 @@ class CopyArguments:
     compute: tuple[str, ...] = ()
     sink_table: str = ""
     incremental: str = ""
+    write_mode: str = ""
     key: tuple[str, ...] = ()
     source_format: str = ""
     sink_format: str = ""
@@ -228,8 +229,7 @@ def build_task(
         _name_destination(sink, table, arguments, address=connections["sink"].url)
     if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
         sink.setdefault("schema", ALL_SCHEMAS)
-    if arguments.key:
-        sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
+    _set_write_mode(sink, arguments)
     if arguments.incremental:
         task |= {"mode": "incremental", "incremental": {"field": arguments.incremental}}
     if arguments.follow and not reads_offsets:
@@ -255,6 +255,19 @@ def build_task(
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft
+
+
+def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
+    """Apply `--write-mode` and `--key`. Raises UsageError."""
+    if arguments.write_mode == "replace" and (arguments.incremental or arguments.follow):
+        raise UsageError(
+            f"--write-mode replace: with --{'follow' if arguments.follow else 'incremental'}, the new rows would "
+            "replace all others; choose append or upsert, or use --full-refresh to start over once"
+        )
+    if arguments.write_mode:
+        sink["mode"] = arguments.write_mode
+    if arguments.key:
+        sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
 
 
 def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:

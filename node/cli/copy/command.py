@@ -29,6 +29,10 @@ def copy_data(
     ] = (),
     sink_table: Annotated[Text, Parameter(help="The name of the table or subfolder in the sink.")] = "",
     incremental: Annotated[Text, Parameter(help="A column that grows. The next call copies only newer rows.")] = "",
+    write_mode: Annotated[
+        Literal["replace", "append", "upsert"] | None,
+        Parameter(help="Replace the rows that the sink has, add to them, or update them by key."),
+    ] = None,
     key: Annotated[RepeatedOption, Parameter(help="The columns by which a database sink updates its rows.")] = (),
     transform: Annotated[
         RepeatedOption, Parameter(help="A Python function that changes each row, as file.py:name or module:name.")
@@ -53,7 +57,7 @@ def copy_data(
 ) -> int:
     """Copy files, tables or an API to a file, a folder or a database. Needs no node.
 
-    If a copy is interrupted, the same command continues it. It asks before it replaces data that it did not write.
+    If a copy is interrupted, the same command continues it. If the sink has other data, it needs --write-mode.
     Passwords come from the URL, the environment, files such as ~/.pgpass, or a prompt.
 
     For example:
@@ -81,7 +85,7 @@ def copy_data(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
         follow=follow, keep_slot=keep_slot, where=where, compute=compute,
-        functions=transform, limit=limit,
+        functions=transform, limit=limit, write_mode=write_mode or "",
     )  # fmt: skip
     if save is not None:
         session.save_task(arguments, save, yes=yes)
