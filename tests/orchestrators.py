@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from tests.node.running import RunningNode, node
+from tests.node.running import RunningNode, module_node
 from tests.reference import ROOT
 
-__all__ = ["node"]
+__all__ = ["module_node"]
 COMMANDS = {
     "airflow": ["db migrate", f"dags test collect_orders -f {ROOT}/examples/airflow_dag.py"],
     "dagster": [f"asset materialize -f {ROOT}/examples/dagster_asset.py --select orders"],

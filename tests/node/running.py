@@ -5,7 +5,7 @@ import sys
 import threading
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -116,9 +116,26 @@ async def wait_for_task(client: AsyncClient, ref: str) -> Task:
     return task
 
 
-@pytest.fixture(scope="package")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    """The node that all tests of a folder share."""
+@contextmanager
+def _run_shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     with closing(RunningNode(tmp_path_factory.mktemp("node"))) as new_node:
         new_node.run(wait_until_ready(new_node.app))
+        yield new_node
+
+
+@pytest.fixture(scope="package")
+def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    """The node that all tests of a folder share. Import it into the folder's `conftest.py`.
+
+    Imported anywhere else, pytest would keep it until the end of the run, and it would meet every later test's patches.
+    """
+    assert isinstance(request.node, pytest.Package), "a test module imports `module_node` instead of `node`"
+    with _run_shared_node(tmp_path_factory) as new_node:
+        yield new_node
+
+
+@pytest.fixture(scope="module", name="node")
+def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    """The fixture `node` for the tests of one module."""
+    with _run_shared_node(tmp_path_factory) as new_node:
         yield new_node

@@ -28,13 +28,13 @@ from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
 from plugins.registry import Registry
 from state.commands import Pause
-from tests.node.running import RunningNode, node
+from tests.node.running import RunningNode, module_node
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.lakes.formats import FORMATS
 from tui.view import ControlCommand
 from tui.watcher import MeshWatcher
 
-__all__ = ["node"]
+__all__ = ["module_node"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}

@@ -27,10 +27,10 @@ from collect_node import (
     WaitTimeout,
 )
 from collect_node.schema.spec import TaskFile
-from tests.node.running import RunningNode, node
+from tests.node.running import RunningNode, module_node
 from tests.waiting import HANG_TIMEOUT
 
-__all__ = ["node"]
+__all__ = ["module_node"]
 E = TypeVar("E", bound=ClientError)
 BENCH: dict[str, Any] = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 SLOW: dict[str, Any] = {**BENCH, "source": {"plugin": "bench", "records": 1000}, "limits": {"rate": "20/s"}}

@@ -7,9 +7,9 @@ import pytest
 
 from collect_node.client.client import AsyncClient
 from collect_node.client.errors import ProblemError
-from tests.node.running import RunningNode, node, wait_for_task
+from tests.node.running import RunningNode, module_node, wait_for_task
 
-__all__ = ["node"]
+__all__ = ["module_node"]
 
 RULE = {"records": "30d", "field": "created_at"}
 SINKS: dict[str, dict[str, Any]] = {

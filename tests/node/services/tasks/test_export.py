@@ -81,18 +81,17 @@ async def test_the_work_grows_linearly_with_the_parts(tmp_path: Path, monkeypatc
     """Ten times the parts cost at most ten times the bytes of manifests read and names hashed."""
     read: list[int] = []
     hashed: list[int] = []
-    load, blake2b = json.loads, hashlib.blake2b
 
     def loads(text: bytes) -> Any:
         read.append(len(text))
-        return load(text)
+        return json.loads(text)
 
     def digest(data: bytes, *, digest_size: int) -> Any:
         hashed.append(len(data))
-        return blake2b(data, digest_size=digest_size)
+        return hashlib.blake2b(data, digest_size=digest_size)
 
-    monkeypatch.setattr("plugins.files.writing.manifest.json.loads", loads)
-    monkeypatch.setattr("plugins.files.writing.export.hashlib.blake2b", digest)
+    monkeypatch.setattr("plugins.files.writing.manifest.json", SimpleNamespace(loads=loads))
+    monkeypatch.setattr("plugins.files.writing.export.hashlib", SimpleNamespace(blake2b=digest))
     costs = []
     for count in (20, 200):
         folder = tmp_path / f"{count}" / "out"
