@@ -95,6 +95,7 @@ class ReplaceSpec(Edit, frozen=True):
     `generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
+    `stream_cursors`: stream -> its generation, and the cursor from which its next run continues.
     """
 
     kind = "replace"
@@ -104,6 +105,7 @@ class ReplaceSpec(Edit, frozen=True):
     edited: bool = False
     cursor: Any = msgspec.UNSET
     checkpoint_key: str = ""
+    stream_cursors: dict[str, tuple[int, Any]] | None = None
 
 
 class CommandSites(Command, frozen=True):

@@ -132,6 +132,8 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     cursor: Any = None
     cursor_revision: int = 0
     """The revision at which the user set `cursor`. The cursors and source state of earlier runs no longer count."""
+    stream_cursors: dict[str, tuple[int, int, Any]] | None = None
+    """Stream -> the revision at which the user set its cursor, its generation then, and that cursor."""
     normal: frozenset[str] = frozenset()
     """The runs that the user marked as normal."""
     abandoned: frozenset[str] = frozenset()
@@ -259,6 +261,8 @@ def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact
         state.update(cursor=command.cursor, cursor_revision=fact.revision)
     elif command.generation:
         state.update(cursor=None, cursor_revision=0)
+    for name, given in (command.stream_cursors or {}).items():
+        state.setdefault("stream_cursors", {})[name] = (fact.revision, *given)
     if command.rescheduled:
         state["rescheduled_ms"] = fact.at_ms
     if command.checkpoint_key:

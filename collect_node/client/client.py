@@ -714,9 +714,15 @@ class AsyncClient(Connection):
             "DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match, query={"keep_slot": keep_slot, "yes": yes}
         )
 
-    async def set_cursor(self, ref: str, cursor: Any, *, tenant: str | None = None) -> Task:
-        """Move the cursor of an incremental task. Its next run continues from that value."""
-        return await self._change("PUT", Task, "tasks", ref, "state", json={"cursor": cursor}, tenant=tenant)
+    async def set_cursor(
+        self, ref: str, cursor: Any = None, *, streams: Mapping[str, Any] | None = None, tenant: str | None = None
+    ) -> Task:
+        """Move the cursor of an incremental task. Its next run continues from that value.
+
+        For a task with several tables, give `streams` instead, such as `{"orders": 1200}`. Others keep their cursors.
+        """
+        body = {"streams": dict(streams)} if streams else {"cursor": cursor}
+        return await self._change("PUT", Task, "tasks", ref, "state", json=body, tenant=tenant)
 
     async def reset_state(self, ref: str, *, tenant: str | None = None, yes: bool = False) -> Task:
         """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""

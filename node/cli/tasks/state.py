@@ -5,7 +5,6 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -35,6 +34,7 @@ def set_cursor(
     cursor: str | None = None,
     /,
     *,
+    stream: str | None = None,
     file: Path | None = None,
     tenant: Tenant = None,
     yes: Yes = False,
@@ -45,20 +45,25 @@ def set_cursor(
     Published records stay. If you move the cursor back, a sink without a key gets records twice. For example:
 
         collect state set orders 2024-03-01T00:00:00Z
+        collect state set shop 1200 --stream orders
         collect state set orders --file orders.json
 
     Args:
         cursor: A value of the incremental field, or the position of the source as JSON.
-        file: Take the cursor from this output of `collect state get`.
+        stream: The table whose cursor to move, if the task has several.
+        file: Take the cursors from this output of `collect state get`.
     """
     if (cursor is None) == (file is None):
         raise UsageError("give either a cursor or --file, such as: collect state set orders 2024-03-01")
-    value = _read_cursor(file) if file else parse_value(cursor or "")
+    cursors = _read_cursors(file, stream) if file else {stream or "": parse_value(cursor or "")}
     before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
+    streams = None if "" in cursors else cursors
+    old = {name: before.streams.get(name) for name in streams} if streams else before.cursor
+    new = streams or cursors[""]
     if not yes:
-        ask_confirmation(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
-    _change_state(endpoint, before, lambda client: client.set_cursor(before.task, value))
-    print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
+        ask_confirmation(f"move the cursor of {ref} from {old!r} to {new!r}?")
+    _change_state(endpoint, before, lambda client: client.set_cursor(before.task, cursors.get(""), streams=streams))
+    print(f"{ref}: cursor: {old!r} -> {new!r}")
 
 
 def reset_state(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -85,8 +90,14 @@ def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[AsyncC
     print(f"the previous state is saved in {copy}", file=sys.stderr)
 
 
-def _read_cursor(file: Path) -> Any:
+def _read_cursors(file: Path, stream: str | None) -> dict[str, object]:
+    """Return the saved cursors by the name of their stream, which is "" if the task has only one."""
     try:
-        return msgspec.json.decode(file.read_bytes(), type=Coverage).cursor
+        saved = msgspec.json.decode(file.read_bytes(), type=Coverage)
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise UsageError(f"{file} is not output of `collect state get`: {error}") from None
+    if not stream:
+        return saved.streams or {"": saved.cursor}
+    if stream not in saved.streams:
+        raise UsageError(f"{file} has no cursor of the stream {stream!r}; check --stream, or leave it out")
+    return {stream: saved.streams[stream]}

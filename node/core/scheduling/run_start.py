@@ -31,7 +31,7 @@ from node.core.scheduling.quarantine import get_inherited_crashes
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
+from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states, has_separate_streams
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
@@ -316,7 +316,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
         return structs.replace(narrow(job), related=tuple(map(narrow, jobs)))
     if job.key.kind == "plan":
-        states = collect_stream_states(task.facts, without=job.sink_run)
+        states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
         reload = task.desired.cursor_revision if run.effective.revision >= task.desired.cursor_revision else 0
         return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task), reload=reload)
     if run.resumes_by_position and (resets := _collect_stream_resets(task)):

@@ -31,6 +31,16 @@ def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, St
     return states
 
 
+def apply_given_cursors(states: dict[str, StreamState], desired: merge.DesiredState) -> dict[str, StreamState]:
+    """Put in the cursors that the user has set. Each counts as a reload from there, until a run leaves a new cursor."""
+    for name, (revision, generation, cursor) in (desired.stream_cursors or {}).items():
+        if (state := states.get(name)) is None or state.plan.generation != generation:
+            continue
+        if state.plan.reload < revision or (state.plan.reload == revision and state.cursor is None):
+            states[name] = replace(state, plan=replace(state.plan, reload=revision), cursor=cursor, source_state={})
+    return states
+
+
 def has_separate_streams(task: TaskFacts) -> bool:
     """Check whether the last run that was planned has collected several streams, each into its own place."""
     plans = (merge.pick_plan(run) for _, run in sorted(task.runs.items(), reverse=True))

@@ -8,7 +8,7 @@ import msgspec
 from collect_node.plugin import ordering
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
-from node.core.scheduling.stream_state import collect_stream_states
+from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
 from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.spec.effective import decode_spec
@@ -21,7 +21,7 @@ def _collect_stream_cursors(reader: TaskReader) -> dict[str, Any]:
     """Return the cursors that the streams have reached since the task last started over or was reloaded."""
     return {
         name: conceal_cursor(reader.effective.spec, name, ordering.unwrap_cursor(state.cursor))
-        for name, state in sorted(collect_stream_states(reader.facts).items())
+        for name, state in sorted(apply_given_cursors(collect_stream_states(reader.facts), reader.desired).items())
         if name
         and state.cursor is not None
         and state.plan.task_generation == reader.effective.generation

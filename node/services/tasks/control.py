@@ -155,9 +155,17 @@ class FindReplacedCopies(Call[ReplacedCopies | None], name="replaced-copies"):
 
 
 class StateBody(RequestBody):
-    """`cursor`: a value of the incremental field, or a position of the source."""
+    """`cursor`: a value of the incremental field, or a position of the source.
 
-    cursor: Any
+    `streams`: in its place, the cursors of some streams by their name. The other streams keep theirs.
+    """
+
+    cursor: Any = msgspec.UNSET
+    streams: dict[str, Any] = {}
+
+    def __post_init__(self) -> None:
+        if (self.cursor is msgspec.UNSET) != bool(self.streams):
+            raise ValueError("give either `cursor` or `streams`")
 
 
 class BackfillBody(RequestBody):
@@ -342,7 +350,8 @@ class TaskControls:
     @put("/v1/tasks/{id}/state", **_CHANGE)
     async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
         """Move the cursor. The next run continues from there."""
-        return await self._apply_change(change, "state", ControlOptions(cursor=ENCODER.encode(body.cursor)))
+        options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=[*body.streams])
+        return await self._apply_change(change, "state", options)
 
     @delete("/v1/tasks/{id}/state", **_DESTROY)
     async def reset_state(self, change: Change, *, confirmed: Confirmed = False) -> Reply[Task]:
@@ -626,7 +635,7 @@ class TaskChanger:
             case "replace":
                 commands = _replace_spec(reader, options, run_key, self._registry, self._ring)
             case "state":
-                commands = [_set_cursor(reader, options.cursor, self._registry, self._list_connections())]
+                commands = [_set_cursor(reader, options, self._registry, self._list_connections())]
             case "normal" | "unusual":
                 commands = [_mark_run_verdict(reader, call.action, options.run or None)]
             case _:
@@ -1031,7 +1040,7 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
 
 
 def _set_cursor(
-    reader: TaskReader, encoded_cursor: bytes | None, registry: Registry, connections: Mapping[str, ConnectionInfo]
+    reader: TaskReader, options: ControlOptions, registry: Registry, connections: Mapping[str, ConnectionInfo]
 ) -> ReplaceSpec:
     """Build the command that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = rebind_spec(reader.effective.current, connections, registry)
@@ -1041,24 +1050,50 @@ def _set_cursor(
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle_task(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
-    if encoded_cursor is None:
+    if options.cursor is None:
         return ReplaceSpec(canonical, generation=1)
-    if has_separate_streams(reader.facts):
-        remedy = "`collect run TASK --full-refresh --stream NAME` collects one of them again"
-        raise build_refusal(409, "no-state", f"each stream of the task has its own cursor; {remedy}")
-    if len(encoded_cursor) > MAX_CURSOR_BYTES:
+    if has_separate_streams(reader.facts) and not options.streams:
+        raise build_refusal(409, "no-state", "each stream of the task has its own cursor; add --stream NAME")
+    if len(options.cursor) > MAX_CURSOR_BYTES:
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
-    cursor = msgspec.json.decode(encoded_cursor)
-    if cursor == HIDDEN_VALUE:
+    cursor = msgspec.json.decode(options.cursor)
+    if HIDDEN_VALUE in (cursor.values() if options.streams else [cursor]):
         raise build_refusal(
             409, "cursor", f"{HIDDEN_VALUE} stands for a cursor that the task hides; give its real value"
         )
+    if options.streams:
+        return ReplaceSpec(canonical, stream_cursors=_bind_stream_cursors(reader, cursor, source))
     if spec.incremental is not None:
         before = find_cursor(reader.live_task, reader.effective.generation)
         return ReplaceSpec(canonical, cursor=_normalize_cursor(before, cursor, is_hidden=hides_cursor(spec, "")))
     if not source.resumes_last_run:
         raise build_refusal(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return ReplaceSpec(canonical, cursor=cursor)
+
+
+def _bind_stream_cursors(
+    reader: TaskReader, cursors: Mapping[str, Any], source: type[Source]
+) -> dict[str, tuple[int, Any]]:
+    """Return `ReplaceSpec.stream_cursors`. Raises Refused 409."""
+    states = {
+        name: state
+        for name, state in collect_stream_states(reader.facts).items()
+        if name
+        and state.plan.task_generation == reader.effective.generation
+        and state.plan.mode == "incremental"
+        and (state.plan.cursor_field or source.resumes_last_run)
+    }
+    bound = {}
+    for name, cursor in cursors.items():
+        if (state := states.get(name)) is None:
+            hint = "it has no separate cursors, or has not run since it started over"
+            if states:
+                hint = f"choose from {', '.join(sorted(states)):.500}"
+            raise build_refusal(409, "no-stream", f"the task has no stream {name!r} with a cursor; {hint}")
+        is_hidden = hides_cursor(reader.effective.spec, name)
+        stored = _normalize_cursor(state.cursor, cursor, is_hidden=is_hidden) if state.plan.cursor_field else cursor
+        bound[name] = (state.plan.generation, stored)
+    return bound
 
 
 def _build_reset_command(

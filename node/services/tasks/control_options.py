@@ -32,7 +32,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     retry: dict[str, Any] | UnsetType | None = UNSET
     # replace: the canonical spec
     spec: bytes = b""
-    # state: the cursor as JSON; without it the task starts over
+    # state: the cursor as JSON, or with `streams` an object with their cursors; without it the task starts over
     cursor: bytes | None = None
     # normal, unusual: see `NormalBody`
     run: str | UnsetType | None = UNSET

@@ -114,6 +114,25 @@ def test_each_table_has_its_own_key_and_cursor(shop: Shop) -> None:
     assert json.loads(shop.collect("state get NAME"))["streams"] == {}
 
 
+def test_the_cursor_of_one_table_can_be_set(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES)
+    saved = shop.folder / "state.json"
+    saved.write_text(shop.collect("state get NAME"))
+    before = json.loads(saved.read_text())["streams"]
+    assert "choose from items, orders" in shop.collect("state set NAME 5 --stream countries --yes", FAILED)
+    assert "not a value" in shop.collect("state set NAME yesterday --stream orders --yes", FAILED)
+    shop.collect("state set NAME 400 --stream orders --yes")
+    assert json.loads(shop.collect("state get NAME"))["streams"] == before | {"orders": 400}
+    shop.execute("INSERT INTO orders VALUES (3, 1.5, 300), (4, 1.5, 500); INSERT INTO items VALUES (3, 1, 1, 7)")
+    assert count_read(shop.run())["orders"] == 1
+    shop.check_tables("items")
+    assert json.loads(shop.collect("state get NAME"))["streams"] == {"items": 7, "orders": 500}
+    shop.collect(f"state set NAME --file {saved} --yes")
+    assert json.loads(shop.collect("state get NAME"))["streams"] == before
+    shop.run()
+    shop.check_tables("orders", "items")
+
+
 def test_a_folder_sink_makes_a_subfolder_for_each_stream(shop: Shop) -> None:
     shop.submit(INCREMENTAL + TO_FOLDER)
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 200); INSERT INTO items VALUES (3, 1, 1, 7); DROP TABLE countries")
