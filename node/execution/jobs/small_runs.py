@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -65,9 +65,28 @@ MAX_PLANNED_BYTES = 64 << 10
 MAX_GROUP_TASKS = 400
 MAX_GROUP_RECORDS = 20_000
 """The limits of one group in a `CommitQueue`."""
+FALLBACK_EVENT = "a small run is copied step by step"
 
 OfferCommit = Callable[[RunCommit], Awaitable[bool]]
 """Returns False if the commit is declined."""
+
+
+@contextlib.contextmanager
+def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
+    """Log and suppress an error. The run then takes the steps of a large one, which meet it again and report it.
+
+    The text of the error is left out, because it may quote a value that the task masks.
+    """
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
+        plugins.process_host.log(
+            FALLBACK_EVENT,
+            task=plugins.facts.job.key.task,
+            stream=plugins.facts.stream_name,
+            error=error.code if isinstance(error, CollectError) else type(error).__name__,
+            verbose=isinstance(error, _Declined),
+        )
 
 
 def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
@@ -81,10 +100,10 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
 def replaces_files(facts: JobFacts) -> bool:
     """Check whether the job is one of several streams that `commit_in_steps` can store.
 
-    A node of version 3.0.0 would not call `finish_steps`, and a job has no `checkpoint_key` while the mesh has one.
+    A node of version 3.0.0 would not call `finish_steps`.
     """
     is_local = len(facts.spec.sink) == 1 and not (facts.job.sink_nodes or facts.writes_to_buffer)
-    if not (is_local and facts.stream_name and facts.job.checkpoint_key):
+    if not (is_local and facts.stream_name and facts.is_mesh_upgraded):
         return False
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
     is_staged = issubclass(sink, WritesFiles) and sink.stages_runs and sink.effect is Effect.EXACTLY_ONCE
@@ -140,7 +159,7 @@ async def run_planned_shard(
     """Run a shard in the job that plans it. Returns None unless its commit was accepted."""
     pipeline = build_pipeline(shard, control, lambda _: None, DeferredSinks(shard, offer), source)
     try:
-        with contextlib.suppress(Exception):  # the job of the shard meets the same error, and reports it
+        with fall_back_on_error(shard):
             await pipeline.run()
     finally:
         await pipeline.close()
@@ -163,7 +182,7 @@ async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
 
     No other plan has a shard with the key of these rows, so they count only if their plan is the first in the sink.
     """
-    with contextlib.suppress(Exception):  # the stream is planned as usual, and meets the error again
+    with fall_back_on_error(plugins):
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(0)).shutdown)
             stack.push_async_callback((shard := await plugins.create_sink(0)).shutdown)

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Position, ShardPlan, Sink, Source
+from collect_node.plugin import Batch, CollectContext, Permanent, Position, ShardPlan, Sink, Source
 from collect_node.plugin.ordering import advance_cursor
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
@@ -32,6 +32,7 @@ from node.execution.jobs.small_runs import (
     commit_group,
     commit_in_steps,
     derive_shard,
+    fall_back_on_error,
     finish_steps,
     may_run_in_plan,
     run_planned_shard,
@@ -75,12 +76,11 @@ def _may_copy_stream(facts: JobFacts) -> bool:
     """Only the steward applies the limits of a whole run.
 
     The mesh learns the new cursors when the plan is done. If the run ends before that, the next one reads the same rows
-    again, so a stream with a cursor must upsert. A steward of version 3.0.0 would drop these cursors, and a job has no
-    `checkpoint_key` while the mesh has such a node.
+    again, so a stream with a cursor must upsert. A steward of version 3.0.0 would drop these cursors.
     """
     job = facts.job
     is_limited = facts.spec.limit or job.min_records or facts.byte_quota is not None
-    is_repeatable = job.mode == "full" or (facts.spec.sink[0].get("mode") == "upsert" and bool(job.checkpoint_key))
+    is_repeatable = job.mode == "full" or (facts.spec.sink[0].get("mode") == "upsert" and facts.is_mesh_upgraded)
     return is_repeatable and not is_limited and may_run_in_plan(facts)
 
 
@@ -150,7 +150,7 @@ class SmallStreamCopier:
             return
         first = next(iter(chosen.values()))
         log = functools.partial(first.process_host.log, task=first.facts.job.key.task)
-        try:
+        with fall_back_on_error(first):
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_callback((sink := await _create_any_sink([*chosen.values()])).shutdown)
                 names = await self._order_streams(sink)
@@ -164,9 +164,6 @@ class SmallStreamCopier:
                     await asyncio.shield(commit)
                 finally:
                     await asyncio.wait([commit])  # a commit that has begun is never interrupted
-        except Exception as error:  # noqa: BLE001 -- one table's fault must not stop the others
-            cause = error.code if isinstance(error, CollectError) else type(error).__name__
-            log("small tables are copied one by one", error=cause)
 
     async def _order_streams(self, sink: Sink) -> list[str]:
         """List parents before their children. Leaves out the streams that must be published together with others."""

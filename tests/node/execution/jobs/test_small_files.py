@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,13 +32,13 @@ def fill_tables(folder: Path, value: int) -> None:
             db.executescript(f"DROP TABLE IF EXISTS {name}; CREATE TABLE {name} AS SELECT {value} AS id")
 
 
-async def plan_run(folder: Path, plugin: str, run: str) -> JobReport:
+async def plan_run(folder: Path, plugin: str, run: str, log: Callable[..., None] = lambda *_, **__: None) -> JobReport:
     host = PluginHost(
         registry=Registry.from_entry_points(),
         roots=FolderRoots({"default": folder}),
         secrets=Secrets(None),
         metrics=PluginCounters().get_metrics,
-        log=lambda *_, **__: None,
+        log=log,
         turn=TimeSlice(time.monotonic),
     )
     plan = job(
@@ -74,10 +75,12 @@ async def test_a_job_that_ends_before_a_step_is_repeated(
     fill_tables(tmp_path, 1)
     assert (await plan_run(tmp_path, plugin, "1-run")).state == "planned"
     fill_tables(tmp_path, 2)
+    errors = []
     with monkeypatch.context() as patch:
         if step:
             patch.setattr(FileSink, "publish" if step == "publish" else "commit", fail)
-        await plan_run(tmp_path, plugin, "2-run")
+        await plan_run(tmp_path, plugin, "2-run", lambda _, **fields: errors.append(fields.get("error")))
+    assert errors.count("unreachable") == (len(TABLES) if step else 0)
     assert read_copies(tmp_path, plugin) == [1 if step else 2] * len(TABLES)
 
     fill_tables(tmp_path, 3)
