@@ -8,6 +8,7 @@
     changes       the batches and positions of change data capture
     copies        reading a destination back and repairing it, for `collect diff`
     runs          which run replaces which, and which writer may commit
+    bookmarks     the cursors that a sink stores with its rows
     tables        the options, column rules and errors of table sinks
     journal       decides commits and publications, for a sink that keeps its state in one document
     outdated      finds replayed records that are older than the stored rows

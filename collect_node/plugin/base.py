@@ -395,6 +395,7 @@ class Sink(Plugin[OptionsT]):
         publishes_changes: It turns the history of a source that `captures_changes` into events; see `changes`.
         removes_rows: In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
             "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`.
+        keeps_bookmarks: It is `Verifiable`, and stores the cursors of a job with its rows; see the module `bookmarks`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         separates_sites: It honours `PluginContext.scope`. A sink that can replace or mirror needs it to be used by a
@@ -411,6 +412,7 @@ class Sink(Plugin[OptionsT]):
     mirrors_changes: ClassVar[bool] = False
     publishes_changes: ClassVar[bool] = False
     removes_rows: ClassVar[bool] = False
+    keeps_bookmarks: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     separates_sites: ClassVar[bool] = False

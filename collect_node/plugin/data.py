@@ -428,6 +428,24 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     reports_deletes: bool = False
 
 
+class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
+    """What a published run leaves in the sink for the next run of its source. See the module `bookmarks`.
+
+    Attributes:
+        source: A digest of what the run has read.
+        run, generation: Those of the run.
+        after: The run whose cursor it has continued; "" if there was none. None: it reads all rows each time.
+        state: JSON text that only the node understands, such as the cursor and the files that were read.
+
+    """
+
+    source: str
+    run: str
+    generation: int = 0
+    after: str | None = None
+    state: str = ""
+
+
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A run to publish. The attributes that are not listed are those of `SinkContext`.
 
@@ -436,6 +454,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
         records: How many records these have.
         complete: False if other shards are still missing. The run may then be published again with more shards.
         key: The fields that identify a record, if the sink upserts.
+        bookmark: Only for a sink that `keeps_bookmarks`; see `bookmarks.advance_bookmarks`.
 
     """
 
@@ -448,6 +467,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     replaces: bool = False
     token: Token = (0, "", 0)
     key: Sequence[str] = ()
+    bookmark: Bookmark | None = None
 
 
 class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
@@ -457,12 +477,14 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
         identity: The text of the last `write_identity`.
         generation: The generation of the newest published run.
         run: The id of that run; "" if there is none.
+        bookmarks: If the sink `keeps_bookmarks`, the text that it has stored with that run.
 
     """
 
     identity: str = ""
     generation: int = 0
     run: str = ""
+    bookmarks: str = ""
 
 
 class SinkContent(msgspec.Struct, frozen=True, kw_only=True):

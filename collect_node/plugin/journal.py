@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.data import Checkpoint, Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.exact_json import from_json, to_json
@@ -99,6 +100,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         opened: The generation and the id of the newest run that upserts or follows a log. It fences older runs.
         published: The same for the newest run that was published.
         min_rows: Table -> how many rows it must at least have. The sink keeps it up to date.
+        bookmarks: See the module of that name. The sink only has to set `keeps_bookmarks`.
 
     """
 
@@ -107,12 +109,13 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
     published: tuple[int, str] | None = None
     runs: dict[str, RunEntry[Staged]] = {}
     min_rows: dict[str, int] = {}
+    bookmarks: str = ""
 
     @property
     def history(self) -> SinkHistory:
         """The task that owns the destination, and the run that it published last."""
         generation, run = self.published or (0, "")
-        return SinkHistory(identity=self.identity, generation=generation, run=run)
+        return SinkHistory(identity=self.identity, generation=generation, run=run, bookmarks=self.bookmarks)
 
     def open_run(self, shard: SinkContext, on_delete: OnDelete | None) -> RunEntry[Staged]:
         """Return the run of a shard, and add it if it is new. Store the journal if `opened` has changed.
@@ -177,7 +180,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
             table: The option of the sink. A run that replaces empties this table even if it has no rows for it.
 
         Raises:
-            Permanent: The run appends, but a newer run has discarded its records.
+            Permanent: The run appends, but a newer run has discarded its records; or its cursor has moved.
             Retryable: The journal lacks records that the run has committed.
 
         """
@@ -191,6 +194,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         shards = [own.shards[key] for key in run.shards if key in own.shards]
         if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
             raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
+        self.bookmarks = advance_bookmarks(self.bookmarks, run)
         empties = publication is Publication.REPLACE and own.is_staged
         changes = _take_staged_rows(own, shards, [table] if empties and STREAM_PLACEHOLDER not in table else [])
         for change in changes:

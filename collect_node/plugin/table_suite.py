@@ -21,10 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
+from collect_node.plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.context import SITE, Scope
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
-from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
+from collect_node.plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.testing import TASK_ID, make_context
@@ -148,10 +149,10 @@ class SinkDriver:
             for batches in commits:
                 position = await self.commit_batches(sink, position, batches)
 
-    async def publish_run(self, run: SinkContext) -> None:
+    async def publish_run(self, run: SinkContext, bookmark: Bookmark | None = None) -> None:
         """Publish a run whose only shard has finished."""
         summary = RunSummary(task=run.task, run=run.run, shards=["0"], replaces=run.replaces, key=run.key)
-        summary = replace(summary, generation=run.generation)
+        summary = replace(summary, generation=run.generation, bookmark=bookmark)
         async with self.connect() as sink:
             await sink.publish(summary)
 
@@ -218,6 +219,37 @@ def _build_rows(values: Mapping[int, int]) -> list[Record]:
 
 def _build_batch(rows: Sequence[Record], schema: Schema = _SCHEMA) -> Batch:
     return Batch(TABLE, rows, None, None, schema=schema)
+
+
+# ---- the cursor lives with the rows
+
+
+async def _check_bookmarks(driver: SinkDriver) -> None:
+    if not driver.target.sink.keeps_bookmarks:
+        return
+
+    async def publish_rows(key: int, source: str, after: str, **fields: Any) -> Bookmark:
+        run = driver.begin_run("append", **fields)
+        bookmark = Bookmark(source=source, run=run.run, generation=run.generation, after=after, state=f"[{key}]")
+        await driver.write_shard(run, *([[_build_batch(_build_rows({key: 1}))]] if key else []))
+        await driver.publish_run(run, bookmark)
+        await driver.publish_run(run, bookmark)
+        return bookmark
+
+    async def expect_bookmarks(expected: set[Bookmark], rule: str) -> None:
+        async with driver.connect() as sink:
+            for history in ((await sink.read_content(TASK_ID)).history, await sink.read_history(TASK_ID)):
+                assert {*decode_bookmarks(history.bookmarks).values()} == expected, f"{rule}: it has {history}"
+
+    first = await publish_rows(1, "east", "")
+    other = await publish_rows(2, "west", "")
+    empty = await publish_rows(0, "east", first.run)
+    with _expect_error(CURSOR_MOVED):
+        await publish_rows(3, "east", first.run)
+    driver.expect_rows({1: 1, 2: 1}, "a run whose cursor has moved is not published")
+    await expect_bookmarks({empty, other}, "each source keeps the bookmark of its last published run")
+    refreshed = await publish_rows(4, "east", "", generation=1, replaces=True)
+    await expect_bookmarks({refreshed}, "a full refresh deletes all other bookmarks")
 
 
 # ---- the later row wins
@@ -659,6 +691,7 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "prepared_column": _check_prepared_column,
     "joined_column_upsert": functools.partial(_check_joined_column, mode="upsert"),
     "joined_column_append": functools.partial(_check_joined_column, mode="append"),
+    "bookmarks": _check_bookmarks,
     "count": _check_count,
     "repair": _check_repair,
     "upsert_then_replace": _check_upsert_then_replace,

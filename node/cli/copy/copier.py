@@ -191,6 +191,8 @@ class Copier:
         self._shown_warnings = self._list_shown_warnings()
         if await self._node.add_checkpoint_key() and self._keeps_hidden_checkpoints():
             self.result.warnings.append(PLAIN_CHECKPOINTS_WARNING)
+        for sink in self._list_sinks():
+            sink.has_cursor = self._is_own(sink)
         await self._prepare_run()
         self._has_begun = True
         if self._job.adds_records:  # the history of the last call is out of date, even if this one is killed

@@ -36,6 +36,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
     `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
+    `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
     """
 
     table: dict[str, object]
@@ -46,6 +47,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     keeps_rows: bool
     is_edited: bool
     is_log: bool = False
+    has_cursor: bool = False
 
     @property
     def generation(self) -> int:

@@ -61,6 +61,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
+    `is_command`: it is `collect copy`. Version 3.0.0 does not say so.
     """
 
     created_ms: Millis
@@ -74,6 +75,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
     state_format: int = 0
+    is_command: bool = False
 
     def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
@@ -465,6 +467,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         transforms=hash_transforms(facts.spec),
         mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
         state_format=STATE_FORMAT,
+        is_command=job.fingerprints,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

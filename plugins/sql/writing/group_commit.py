@@ -22,6 +22,7 @@ from collections.abc import Collection, Hashable, Iterable, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.runs import Publication, decide_publication
 from plugins.capabilities import RunCommit
@@ -68,7 +69,7 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
 
 
 def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
-    is_new = not (state.history.identity or state.published or state.claims)
+    is_new = not (state.history.identity or state.published or state.claims or commit.run.bookmark)
     return is_new and state.has_other_writer and commit.run.replaces and commit.to.max_cursor is None
 
 
@@ -378,6 +379,8 @@ def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity:
         return
     targets.add_row(IDENTITIES, run.task, name, identity, is_new=not load.state.history.identity)
     targets.add_run((run.task, name), (run.generation, run.run), shards, is_first=not load.state.published)
+    if (bookmarks := advance_bookmarks(load.state.history.bookmarks, run)) != load.state.history.bookmarks:
+        targets.add_bookmarks((run.task, name), bookmarks)
     targets.add_row(COUNTS, run.task, name, name, rows)
     load.claims |= {(name, claim): {""} for claim in (TableClaim.OPENED, TableClaim.PUBLISHED)}
     targets.add_claims(run.task, load.claims, load.state.claims)

@@ -59,6 +59,8 @@ class SqlPublisher(SinkPart):
         await self._check_staging_complete()
         if publication is Publication.DEFER:
             return None
+        if run.bookmark or (last_published and last_published[0] != run.generation):
+            await self.state.store_bookmarks(run)
         await self.state.update_shard_status(run.run, run.shards, STAGED, MOVING)
         return await self._plan_transfer(replaces=publication is Publication.REPLACE, first=last_published is None)
 

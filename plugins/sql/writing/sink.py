@@ -38,6 +38,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
+from collect_node.plugin.bookmarks import occurs_in_bookmarks
 from collect_node.plugin.changes import Alteration
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import EncodedRows, SinkContent
@@ -180,7 +181,7 @@ class SqlSink(
     operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}
     defining_options = frozenset({"table", "schema", "types", "on_delete", "url", "path", "engine"})
     modes = frozenset({"upsert", "append", "replace"})
-    stages_runs = separates_sites = True
+    stages_runs = keeps_bookmarks = separates_sites = True
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = typed = mirrors_changes = removes_rows = True
     stream_options = ("table",)
@@ -540,9 +541,10 @@ class SqlSink(
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         await self._ensure_connected(erasure.task)
-        rows = await self._state.select_rows(POSITIONS, "position, high")
-        stored = ([msgspec.json.decode(text or "null") for text in row] for row in rows)
-        return [f"the table {POSITIONS}"] if any(erasure.occurs_in_checkpoint(*row) for row in stored) else []
+        rows = await self._state.select_rows(POSITIONS, "run, position, high")
+        stored = ([msgspec.json.decode(text or "null") for text in row] for run, *row in rows if run)
+        occurs = any(erasure.occurs_in_checkpoint(*row) for row in stored)
+        return [f"the table {POSITIONS}"] if occurs or occurs_in_bookmarks(erasure, self._history.bookmarks) else []
 
     async def shutdown(self) -> None:
         self._clear_pending_records()

@@ -6,7 +6,7 @@ So records and position are stored in one transaction, and each record exactly o
     _collect_positions   (task, target, run, shard): the position, how many records are stored, the highest value of
                          the field that becomes the task's cursor, and whether the records are in the user's tables
                          (STAGED, PUBLISHED). A position of NULL means that the records were discarded, because a newer
-                         run was published first
+                         run was published first. The row of `BOOKMARKS_KEY` has the bookmarks of the task instead
     _collect_tables      (task, target, run, name): a table that the run fills, and the table that holds its records
                          until they are published; "": the run writes into the user's table itself
     _collect_counts      (task, target, name): how many rows a table must at least have; see `verify`
@@ -22,7 +22,8 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
+from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.runs import (
     encode_position,
@@ -50,6 +51,8 @@ _COLUMNS = {
     COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
     IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
+BOOKMARKS_KEY = {"run": "", "shard": "bookmarks"}
+"""The row of `POSITIONS` whose `high` is `SinkHistory.bookmarks`. It has no position, so version 3.0.0 ignores it."""
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
 STAGED, MOVING, PUBLISHED = range(3)
@@ -190,6 +193,13 @@ class StateTables:
             "published": status,
         }
         await self.upsert_row(POSITIONS, row, "run", "shard")
+
+    async def store_bookmarks(self, run: RunSummary) -> None:
+        """Raise Permanent if the cursor has moved. The transaction must have locked the target."""
+        [(stored,)] = await self.select_rows(POSITIONS, "high", self._db.for_update, **BOOKMARKS_KEY) or [("",)]
+        if (text := advance_bookmarks(stored, run)) != stored:
+            row = {**BOOKMARKS_KEY, "records": 0, "high": text, "published": PUBLISHED}
+            await self.upsert_row(POSITIONS, row, *BOOKMARKS_KEY)
 
     async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
         """Select the rows of a state table that belong to this task and target."""

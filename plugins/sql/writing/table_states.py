@@ -23,7 +23,16 @@ from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
-from plugins.sql.writing.state import CLAIMS_TABLE, COUNTS, IDENTITIES, POSITIONS, PUBLISHED, TABLES, TARGETS
+from plugins.sql.writing.state import (
+    BOOKMARKS_KEY,
+    CLAIMS_TABLE,
+    COUNTS,
+    IDENTITIES,
+    POSITIONS,
+    PUBLISHED,
+    TABLES,
+    TARGETS,
+)
 
 Target = tuple[str, str]
 """A task and the name of its table."""
@@ -96,8 +105,8 @@ class StoredTargets:
         columns = "generation, run, published_generation, published, state_format"
         targets = await self._select_rows(TARGETS, columns, keys, lock)
         known = [*targets]
-        has_records = " AND position IS NOT NULL AND records > 0"
-        positions = await self._select_rows(POSITIONS, "run, published", known, has_records)
+        is_needed = " AND (position IS NOT NULL AND records > 0 OR run = '')"
+        positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
@@ -108,11 +117,15 @@ class StoredTargets:
             task, name = key
             [(*opened, generation, run, state_format)] = targets[key] or [(None, None, 0, "", STATE_FORMAT)]
             [(identity,)] = identities[key] or [("",)]
-            is_published = opened in ([None, None], [generation, run]) and {*positions[key]} <= {(run, PUBLISHED)}
+            shards = {row[:2] for row in positions[key] if row[0]}
+            bookmarks = next((row[2] for row in positions[key] if not row[0]), "")
+            is_published = opened in ([None, None], [generation, run]) and shards <= {(run, PUBLISHED)}
             is_readable = state_format == STATE_FORMAT and not is_compact(identity)
             if is_published and is_readable and all(target == name for target, *_ in writers[name]):
                 states[key] = StoredTarget(
-                    SinkHistory(identity=identity or "", generation=generation or 0, run=run or ""),
+                    SinkHistory(
+                        identity=identity or "", generation=generation or 0, run=run or "", bookmarks=bookmarks
+                    ),
                     {(name, kind): {field for (field,) in rows} for kind, rows in group_rows(claims[key]).items()},
                     staging=[table for (table,) in staging[key]],
                     min_rows=counts[key][0][0] if counts[key] else None,
@@ -165,6 +178,9 @@ class StoredTargets:
         for shard, end in shards.items():
             checkpoint = (encode_position(end.position), end.committed_records, encode_position(end.max_cursor))
             self.add_row(POSITIONS, *key, run[1], shard, *checkpoint, PUBLISHED)
+
+    def add_bookmarks(self, key: Target, text: str) -> None:
+        self.add_row(POSITIONS, *key, *BOOKMARKS_KEY.values(), None, 0, text, PUBLISHED)
 
     def add_claims(self, task: str, claims: Claims, stored: Claims) -> None:
         for (name, claim), fields in claims.items():

@@ -20,6 +20,7 @@ from collect_node.plurals import format_count
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import (
+    BOOKMARKS_KEY,
     COUNTS,
     IDENTITIES,
     POSITIONS,
@@ -35,10 +36,15 @@ class SqlVerifier(SinkPart):
 
     async def read_history(self) -> SinkHistory:
         identities = await self.state.select_rows(IDENTITIES, "identity")
-        targets = await self.state.select_rows(TARGETS, "published_generation, published, state_format")
-        generation, run, state_format = targets[0] if targets else (None, None, STATE_FORMAT)
+        own, values = self.state.build_where()
+        row, row_values = self.state.build_where(**BOOKMARKS_KEY)
+        names = self.state.quoted_names
+        columns = f"published_generation, published, state_format, (SELECT high FROM {names[POSITIONS]} WHERE {row})"
+        targets = await self.db.fetch_rows(f"SELECT {columns} FROM {names[TARGETS]} WHERE {own}", *row_values, *values)
+        generation, run, state_format, bookmarks = targets[0] if targets else (None, None, STATE_FORMAT, None)
         self.state.require_format(state_format)
-        return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
+        identity = identities[0][0] if identities else ""
+        return SinkHistory(identity=identity, generation=generation or 0, run=run or "", bookmarks=bookmarks or "")
 
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""

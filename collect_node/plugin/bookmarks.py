@@ -1,0 +1,46 @@
+"""Keeps the cursors of a job in its sink, so that the job can continue on a host that has no state.
+
+A sink that `keeps_bookmarks` stores one text for each task and destination, and returns it in its `SinkHistory`. In the
+atomic step that publishes a run, it replaces that text by the result of `advance_bookmarks`. The text holds one
+`Bookmark` for each source.
+
+Invariant: of two runs that continue the same bookmark, only one is published.
+"""
+
+import msgspec
+
+from collect_node.plugin.data import Bookmark, Erasure, RunSummary
+from collect_node.plugin.errors import Permanent
+
+CURSOR_MOVED = "cursor-moved"
+
+
+def decode_bookmarks(text: str) -> dict[str, Bookmark]:
+    """Return the bookmarks by their source. A damaged text has none."""
+    try:
+        return {bookmark.source: bookmark for bookmark in msgspec.json.decode(text or "[]", type=list[Bookmark])}
+    except msgspec.DecodeError:
+        return {}
+
+
+def advance_bookmarks(text: str, run: RunSummary) -> str:
+    """Return the text that a sink stores once the run is published. The bookmarks of replaced rows are left out.
+
+    Raises:
+        Permanent: With the code "cursor-moved", if another run has continued the bookmark. Publish nothing then.
+
+    """
+    stored = {} if run.replaces and not run.key else decode_bookmarks(text)
+    kept = {source: bookmark for source, bookmark in stored.items() if bookmark.generation >= run.generation}
+    if (new := run.bookmark) is not None:
+        if new.after is None:  # a job with another query every day would let them grow without end
+            kept = {source: bookmark for source, bookmark in kept.items() if bookmark.after is not None}
+        elif kept.get(new.source, new).run not in (new.after, new.run):
+            raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
+        kept[new.source] = new
+    return msgspec.json.encode([*kept.values()]).decode() if kept else ""
+
+
+def occurs_in_bookmarks(erasure: Erasure, text: str) -> bool:
+    """Check whether a bookmark still contains an erased value, for `Erasable.find_remains`."""
+    return any(erasure.occurs_in(bookmark.state, numbers=False) for bookmark in decode_bookmarks(text).values())
