@@ -100,7 +100,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = LOGIN | {"timeout"}
     defining_options = frozenset({"url", "table", "types", "on_delete"})
-    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = True
+    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
 
     @staticmethod
     def choose_column(options: ClickHouseSinkOptions, field: Field) -> Field:
@@ -381,6 +381,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             if changes is None:
                 return None
             writes = [_plan_publication(change, run) for change in changes if change.rows or change.replaces]
+            if any(change.replaces for change in changes) and not self.context.scope:
+                await store.void_other_bookmarks()
             if run.complete:
                 await store.sweep_tables(state)
             else:

@@ -120,6 +120,15 @@ class StateStore:
         )
         return [label.removeprefix(prefix) for (label,) in rows]
 
+    async def void_other_bookmarks(self) -> None:
+        """Remove the bookmarks of the other tasks in this destination, before their rows are replaced."""
+        suffix = f" {self._table}"
+        others = f"endsWith(label, {quote_text(suffix)}) AND id != '{self._key}'"
+        for (label,) in await self._select_rows(f"SELECT DISTINCT label FROM {STATE} WHERE {others}"):
+            store = StateStore(self._db, label.removesuffix(suffix), self._table)
+            while (state := await store.load_state()).bookmarks:
+                await store.commit_state(msgspec.structs.replace(state, bookmarks=""))
+
     async def read_state(self) -> State:
         """Return the state without changing anything. Its transfers may be unfinished."""
         rows = await self._select_rows(f"SELECT state FROM {self._row} ORDER BY number DESC LIMIT 1")

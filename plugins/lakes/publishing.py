@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
@@ -305,6 +306,7 @@ class TablePublisher:
             shards = [shard for shard in run.shards if shard not in (earlier or ())]
             if publication in (Publication.LATE, Publication.DEFER) or (earlier is not None and not shards):
                 return state
+            state = replace(state, bookmarks=advance_bookmarks(state.bookmarks, run))
             commits = self._plan_commits(state, run, shards, replaces=publication is Publication.REPLACE)
             if any(name not in commits or not commits[name].replaces for name in state.pending):
                 return add_run(self.finish_commits())

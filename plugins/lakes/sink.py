@@ -84,7 +84,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
-    typed = mirrors_changes = removes_rows = separates_sites = True
+    typed = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
     operational_options = STORE_ACCESS | {"compact_files", "retention_days", "rewrite_gb_per_day"}
 
     def __init__(self) -> None:
@@ -466,7 +466,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     async def read_history(self, task: str) -> SinkHistory:
         generation, run = (state := await self._read_state(task)).published or (0, "")
-        return SinkHistory(identity=state.identity, generation=generation, run=run)
+        return SinkHistory(identity=state.identity, generation=generation, run=run, bookmarks=state.bookmarks)
 
     async def write_identity(self, task: str, identity: str) -> None:
         from plugins.lakes.publishing import load_writable
@@ -488,7 +488,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if record is not None and record.is_owned and not record.has_added_rows:
                 is_committing = name in state.pending or bool(snapshot and snapshot.marker > record.marker)
                 is_own = rows <= record.rows or is_committing
-            has_records = has_records or rows > 0
+            has_records = has_records or rows > 0 or bool(state.bookmarks and name in state.pending)
             is_foreign[name] = rows > 0 and not is_own
         return SinkContent(
             history=await self.read_history(task),

@@ -116,6 +116,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
         loads: The ids of these loads.
         waiting: The changes before the checkpoint that are not pending yet; see `pacing`. They follow the pending ones.
         hourly_bytes: Hours since the epoch -> the size of the data files that the tables have got in that hour.
+        bookmarks: See `collect_node.plugin.bookmarks`. They include the pending commits.
 
     """
 
@@ -128,6 +129,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     loads: dict[str, str] = {}
     waiting: dict[str, PendingCommit] = {}
     hourly_bytes: dict[int, int] = {}
+    bookmarks: str = ""
 
 
 class _StateHeader(msgspec.Struct, kw_only=True):

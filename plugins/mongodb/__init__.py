@@ -17,6 +17,7 @@
     validation   fits records to the validator of the user's collection
     mirror       writes the changes of several tables, as a mirror or a history
     staging      holds the records of a run until it is published
+    bookmarks    stores the cursors of a command, and completes the run that has moved them
     scopes       a collection that the scopes of a task share
     copies       reads a collection back, and repairs some of its documents
     verify       reports which runs and records the database still has

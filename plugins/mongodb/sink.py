@@ -46,6 +46,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
+from collect_node.plugin.bookmarks import occurs_in_bookmarks
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
@@ -74,7 +75,7 @@ from plugins.mongodb.connection import (
 )
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
-from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
+from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
 from plugins.options.kinds import LOGIN
@@ -119,7 +120,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     operational_options = LOGIN | {"timeout"}
     defining_options = frozenset({"url", "collection", "types", "on_delete"})
     modes = frozenset({"upsert", "append", "replace"})
-    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = True
+    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:
@@ -147,6 +148,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             self._positions: Collection = self._target.database[POSITIONS]
             self._upserts = UpsertTarget(self._target, context.task, self.context)
             await verify.refuse_case_twin(self._target)
+            if not context.replaces:
+                await open_bookmarks(self._target, context.task, self.context).finish_pending_run()
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)
                 self._types = validation.list_declared_types(self._validator) | self.options.types
@@ -266,7 +269,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def publish(self, run: RunSummary) -> None:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            await publish_run(target, run, self.context)
+            bookmarks = open_bookmarks(target, run.task, self.context)
+            await publish_run(target, run, self.context, bookmarks)
+            await bookmarks.finish_pending_run()
             if run.key:
                 seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
                 on_delete = choose_on_delete(self.options.on_delete, changes=False)
@@ -429,7 +434,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 stored = (msgspec.json.decode(shard.get(name) or "null") for name in ("position", "high"))
                 if erasure.occurs_in_checkpoint(*stored):
                     return [f"the collection {POSITIONS}"]
-        return []
+            history = await verify.read_history(target, erasure.task)
+        return [f"the collection {scopes.TASKS}"] if occurs_in_bookmarks(erasure, history.bookmarks) else []
 
     async def shutdown(self) -> None:
         self._buffer.take_batches()

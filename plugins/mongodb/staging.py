@@ -33,6 +33,7 @@ from collect_node.plugin.runs import (
     rank_run,
 )
 from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
+from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
 from plugins.mongodb.upserts import FIELDS, UpsertTarget, select_fields
@@ -97,18 +98,33 @@ class StagingCollection:
         return count, commit_id if count else None
 
 
-async def publish_run(target: Collection, run: RunSummary, plugin: PluginContext) -> None:
-    """Add the finished shards of a run to the target, or replace the target's documents by them."""
+def open_bookmarks(target: Collection, task: str, plugin: PluginContext) -> BookmarkStore:
+    return BookmarkStore(target, task, lambda run: publish_run(target, run, plugin, None))
+
+
+async def publish_run(
+    target: Collection, run: RunSummary, plugin: PluginContext, bookmarks: BookmarkStore | None
+) -> None:
+    """Add the finished shards of a run to the target, or replace the target's documents by them.
+
+    `bookmarks`: None if they have the run already.
+    """
     runs = target.database[RUNS]
     run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
-        await _publish_staged_records(target, run, run_document, plugin)
+        await _publish_staged_records(target, run, run_document, plugin, bookmarks)
+    elif run_document is None and bookmarks:
+        await bookmarks.commit_run(run, is_staged=False)
     if run.complete:
         await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
 
 
 async def _publish_staged_records(
-    target: Collection, run: RunSummary, run_document: dict[str, Any], plugin: PluginContext
+    target: Collection,
+    run: RunSummary,
+    run_document: dict[str, Any],
+    plugin: PluginContext,
+    bookmarks: BookmarkStore | None,
 ) -> None:
     scope = plugin.scope
     runs = target.database[RUNS]
@@ -125,6 +141,8 @@ async def _publish_staged_records(
     is_first = before is None and run_document["state"] == "open"
     if replaces and is_first and not scope and await _has_foreign_documents(target, run.task):
         raise build_foreign_rows_error(f"the collection {target.name!r}")
+    if bookmarks:
+        await bookmarks.commit_run(run, is_staged=True, replaces=replaces and not scope)
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
     has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
     kept = await _plan_kept_values(target, run, plugin) if replaces and has_own_documents else []

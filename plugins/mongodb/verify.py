@@ -27,8 +27,9 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
         sort=[("generation", -1), ("run", -1)],
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
-    generation, run = max(runs, default=(0, ""))
-    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run)
+    generation, run = max([*runs, tuple(state.get("bookmarked", (0, "")))])
+    bookmarks = state.get("bookmarks", "")
+    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run, bookmarks=bookmarks)
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:
@@ -38,7 +39,7 @@ async def read_content(target: Collection, task: str) -> SinkContent:
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
     is_foreign = other is not None or documents > known or bool(documents and state.get("joined"))
-    return SinkContent(history=history, has_records=documents > 0, is_foreign=is_foreign)
+    return SinkContent(history=history, has_records=bool(documents or state.get("pending")), is_foreign=is_foreign)
 
 
 async def is_collection_shared(target: Collection, task: str) -> bool:

@@ -64,7 +64,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = frozenset({"allow_hidden_rows", "password", "timeout", "url.user"})
     defining_options = frozenset({"url", "schema", "table", "types", "on_delete"})
-    typed = refuses_at_commit = stages_runs = mirrors_changes = removes_rows = separates_sites = True
+    typed = refuses_at_commit = stages_runs = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
     list_hosts = staticmethod(list_hosts)
     list_paths = staticmethod(list_paths)
 

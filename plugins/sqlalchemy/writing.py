@@ -536,6 +536,9 @@ class Writer:
                     table.prepare_columns(change.columns, change.key, starts_over=change.starts_over)
             else:
                 table.prepare_columns(change.columns, change.key)
+        if any(change.replaces for change in changes):
+            for other in state.tasks.values():
+                other.bookmarks = ""
         state.tasks[run.task] = task
         for table, change in tables:
             if change.replaces:

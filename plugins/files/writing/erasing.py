@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from msgspec.structs import replace
 
 from collect_node.plugin import Erasure, Retryable
+from collect_node.plugin.bookmarks import occurs_in_bookmarks
 from plugins.files.stores.store import FileStore, rename_file
 from plugins.files.writing.commits import TEMP_FOLDER, CommitChain, CommitRecord, PartFile, list_run_folders
 from plugins.files.writing.folder import OutputFolder
@@ -47,7 +48,9 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
 
 def has_remains(store: FileStore, erasure: Erasure) -> bool:
     """Check whether the log or a commit record has one of the values as a position or a cursor."""
-    runs = _read_whole_log(store).runs
+    runs = (log := _read_whole_log(store)).runs
+    if occurs_in_bookmarks(erasure, log.bookmarks):
+        return True
     checkpoints = [
         *((end.position, end.high) for run in runs for end in run.shards.values()),
         *((position, None) for run in runs for part in run.parts for position in (part.from_, part.to)),

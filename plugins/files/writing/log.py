@@ -153,6 +153,7 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         next_check: The page whose files the next run looks for. By default the newest.
         forgotten: The generation and id of the newest empty run that has left the log.
         compacted: The generation and id of the newest run whose files may hold records of earlier runs.
+        bookmarks: See `collect_node.plugin.bookmarks`.
         renames: Visible name -> hidden name, of the files that this version adds or replaces.
 
     """
@@ -164,6 +165,7 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
     next_check: str = ""
     forgotten: tuple[int, str] | None = None
     compacted: tuple[int, str] | None = None
+    bookmarks: str = ""
     renames: dict[str, str] = {}
     obsolete_files: list[str] = []
     obsolete_folders: list[str] = []

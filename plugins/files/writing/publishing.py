@@ -9,6 +9,7 @@ import json
 from dataclasses import dataclass
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import rank_run
 from plugins.files.writing.commits import (
@@ -67,6 +68,8 @@ class RunPublisher:
         shards = sorted(set(summary.shards) - run.shards.keys())
         run.replaces = run.replaces or summary.replaces
         run.complete = summary.complete
+        if run.run in log.select_result().runs:
+            self._advance_bookmarks(log)
         columns = self._add_shards(run, shards)
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
         self._merge_parts(log, run)
@@ -76,6 +79,14 @@ class RunPublisher:
         self._forget_empty_runs(log)
         self._advance_check(log)
         return True
+
+    def _advance_bookmarks(self, log: PublishLog) -> None:
+        """If the cursor has moved, give the run up. The next publish then removes its hidden files."""
+        try:
+            log.bookmarks = advance_bookmarks(log.bookmarks, self.summary)
+        except Permanent:
+            remove_stray_folder(self.folder.store, self.summary.run)
+            raise
 
     def _find_open_run(self, log: PublishLog) -> PublishedRun | None:
         """Return the entry of the run, which may be new. None: there is nothing to add."""

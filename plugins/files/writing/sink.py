@@ -161,7 +161,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
-    stages_runs = separates_sites = True
+    stages_runs = separates_sites = keeps_bookmarks = True
     operational_options = STORE_ACCESS | {"compact"}
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
@@ -514,23 +514,20 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         owner = self._read_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
-        runs = read_log(self._store).runs
-        generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
-        return SinkHistory(identity=owner.identity, generation=generation, run=run)
+        return _build_history(read_log(self._store), owner, task)
 
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
         owner = self._read_owner(self._store)
         log = read_log(self._store)
         runs = log.runs
-        generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
         has_rows = any(part.records for visible in log.list_visible_runs() for part in visible.parts)
         has_rows = has_rows or bool(log.archive and log.archive.records)
         has_file = bool(self._single_file) and self._parent_store.has_file(self._single_file)
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
         others = [name for name in others if name != MANIFEST_FILE]
         return SinkContent(
-            history=SinkHistory(identity=owner.identity, generation=generation, run=run),
+            history=_build_history(log, owner, task),
             has_records=has_rows or (has_file and not (runs and owner.task == task)),
             is_foreign=owner.task != task and (has_file or owner.task != "unknown"),
             warning=f"{self._path} also has files that are not part of the copy, such as {others[0]}" if others else "",
@@ -680,6 +677,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             join_parts=self._join_parts,
             unify_columns=unify_columns,
         )
+
+
+def _build_history(log: PublishLog, owner: FolderOwner, task: str) -> SinkHistory:
+    generation, run = (log.runs[-1].generation, log.runs[-1].run) if log.runs else (0, "")
+    bookmarks = log.bookmarks if owner.task == task else ""
+    return SinkHistory(identity=owner.identity, generation=generation, run=run, bookmarks=bookmarks)
 
 
 def _require_owner(owner: FolderOwner, path: str, task: str) -> FolderOwner:
