@@ -222,6 +222,8 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
             return column.cast(arrow_type) if own == target or own.kind not in types.NESTED_KINDS else None
         if own.kind in types.INTEGER_RANGES and target.kind in (*types.INTEGER_RANGES, "float64"):
             return column.cast(arrow_type)  # it checks each value
+        if own == types.FLOAT64 and target.kind in types.INTEGER_RANGES and pc.max(pc.abs(column)).as_py() <= 2**53:
+            return column.cast(arrow_type)
         if {own.kind, target.kind} <= {"datetime", "timestamp"} or own.kind == target.kind in ("time", "duration"):
             return column.cast(pa.timestamp(own.unit) if own.kind == "timestamp" else column.type).cast(arrow_type)
     return None

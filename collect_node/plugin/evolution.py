@@ -6,6 +6,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a new field                                    becomes a column
     a declared type that has become wider          widens the column, if no stored value changes
     a declared type that has become narrower       changes nothing
+    another declared type of number                changes nothing; the first value that does not fit stops the stream
     any other declared type                        stops the stream, because every row would be affected
     a value that does not fit an inferred column   widens the column if that is possible without loss
     any other value that does not fit              makes its record a dead letter
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
+_NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES})
 _ZERO_DATE = "a zero date was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
@@ -129,7 +131,7 @@ def _has_text_keys(field: Field | None, target: Type) -> bool:
     they may be codes, such as the versions 1.1 and 1.10.
     """
     if field is not None and field.null_texts and field.type.kind != "text":
-        return target.kind in ("decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES)
+        return target.kind in _NUMBER_KINDS
     return (field is None or field.type.kind == "text") and target.kind not in ("text", "json")
 
 
@@ -389,6 +391,12 @@ class SchemaEvolution:
         if column.type != types.NULL and (field.inferred or field.name in self._overrides):
             return
         wanted = self._choose_field(field)
+        if not {column.type.kind, field.type.kind} <= _NUMBER_KINDS:  # for numbers, the values decide
+            self._require_common_type(column, field, wanted)
+        self._widen_column(column, wanted)
+
+    def _require_common_type(self, column: Field, field: Field, wanted: Field) -> None:
+        """Raise Permanent unless the column can be widened to `wanted`, which the sink would create for the field."""
         if types.widen_type(column.type, wanted.type) is None:
             key = field.name if field.name.isascii() and field.name.isidentifier() else to_json(field.name).decode()
             shared = (
@@ -405,7 +413,6 @@ class SchemaEvolution:
                 ),
                 code="schema-changed",
             )
-        self._widen_column(column, wanted)
 
     def _add_column(self, field: Field) -> Field:
         for existing in self._columns.values():
@@ -462,6 +469,8 @@ class SchemaEvolution:
             values, codes = _parse_json_texts([value or None for value in values] if own is None else values)
         earlier_type = column.type
         converted, misfits = self._convert_values(column, own, values)
+        if misfits and field and own and not pinned:
+            self._require_common_type(column, field, self._choose_field(field))
         while misfits and own is None:
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
             if self._context.scope and self._has_destination and types.widen_type(wider, column.type) != wider:

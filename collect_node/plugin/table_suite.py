@@ -614,6 +614,17 @@ async def _check_kept_definition(driver: SinkDriver) -> None:
     driver.expect_refused([3], "a value that would be rounded is refused")
 
 
+async def _check_other_number_type(driver: SinkDriver, mode: str) -> None:
+    schema = build_schema(_KEY, id="int64", v="int64", w="float64")
+    await driver.load([{"id": 1, "v": 1, "w": 0.5}], mode, schema)
+    definition = driver.target.describe_table(TABLE)
+    schema = build_schema(_KEY, id="int64", v="float64", w="int64")
+    await driver.load([{"id": 2, "v": 2.0, "w": 3}], mode, schema)
+    assert driver.target.describe_table(TABLE) == definition, "numbers that fit must not change their columns"
+    driver.expect_rows({1: 1, 2: 2}, "a whole float fits into a column of integers")
+    driver.expect_rows({1: 0.5, 2: 3}, "a small integer fits into a column of floats", "w")
+
+
 async def _check_text_into_json(driver: SinkDriver) -> None:
     if "json" not in driver.target.column_types:
         return
@@ -696,6 +707,8 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "repair": _check_repair,
     "upsert_then_replace": _check_upsert_then_replace,
     "kept_definition": _check_kept_definition,
+    "other_number_type_append": functools.partial(_check_other_number_type, mode="append"),
+    "other_number_type_upsert": functools.partial(_check_other_number_type, mode="upsert"),
     "text_into_json": _check_text_into_json,
     "distinct_keys": _check_distinct_keys,
     "column_twin": _check_column_twin,

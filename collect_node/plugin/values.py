@@ -184,7 +184,7 @@ def _convert_integer(target: Type, value: Any) -> int:
     number = _to_number(value)
     if is_special_number(number) or not low <= number <= high:
         raise ValueError("it is out of range")
-    if number != int(number):
+    if number != int(value if isinstance(value, float) else number):  # above 2**53, a float is printed rounded
         raise ValueError("it would be rounded")
     return int(number)
 

@@ -260,6 +260,26 @@ def test_another_declared_type_stops_with_both_remedies() -> None:
         Destination(build_schema(a="int32")).write("01067", declared="text")
 
 
+@pytest.mark.parametrize(
+    ("column", "declared", "misfit"),
+    [
+        ("int64", "float64", 3.5),
+        ("int64", "float64", 2.0**60),
+        ("float64", "int64", 2**53 + 1),
+        ("decimal(12,2)", "float64", 0.125),
+        ("float64", "decimal(30,20)", Decimal("0.12345678901234567891")),
+    ],
+)
+def test_another_type_of_number_stops_only_at_a_value_that_does_not_fit(
+    column: str, declared: str, misfit: Any
+) -> None:
+    table = Destination(build_schema(a=column))
+    assert table.write(type(misfit)(3), None, declared=declared) == [3, None]
+    assert (table.type, table.changes, table.changed_values) == (column, [], [])
+    with pytest.raises(Permanent, match="is now"):
+        table.write(misfit, declared=declared)
+
+
 def test_one_odd_value_is_refused_and_changes_no_type() -> None:
     table = Destination(Schema())
     with pytest.raises(RecordsRefused) as refused:
