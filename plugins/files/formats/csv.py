@@ -7,7 +7,7 @@ Sink. UTF-8, LF, a header in each part. The columns come from the option `column
 shard's first batch: those of the runs that it adds to, those of its schema, and then the others in order of appearance.
 They are fixed for the whole shard: a missing field is null, and a record with any other field is refused. Publishing
 gives all files of a run the columns of all its shards. Null is written as the text of the option `null`. Booleans,
-lists and objects are written as JSON.
+lists and objects are written as JSON. A decimal has the scale of its column, and no exponent.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ import io
 import itertools
 import shutil
 from collections.abc import Iterator, Sequence
+from decimal import Decimal
 from typing import IO, Annotated, Any, Literal, cast
 
 import msgspec
@@ -35,8 +36,9 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.values import convert_value
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import MAX_FIELD_CHARS, CsvReader
 from plugins.files.reading.casts import build_declared_cast, declare_fields
@@ -161,6 +163,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
     format = "csv"
     _is_provisional = False
     """The columns are those of an announcement, so the first records may still add some."""
+    _decimals: Sequence[Field] = ()
+    """The fields that the current batch declares as decimals. Their JSON form may be a float, which has no scale."""
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
@@ -176,6 +180,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         if self._is_provisional or not self.columns:
             self.columns = self._choose_columns(batch)
             self._is_provisional = False
+        declared = (field for field in batch.schema.fields if field.native or not field.inferred)
+        self._decimals = [field for field in declared if field.type.kind == "decimal" and field.name in self.columns]
         return super()._encode_batch(batch)
 
     def _choose_columns(self, batch: Batch) -> list[str]:
@@ -192,6 +198,10 @@ class CsvSink(FileSink[CsvSinkOptions]):
                 reason = f"has fields without a column: {new}; list all columns in the sink's option columns"
                 raise RecordError(next(record for record in records if tuple(record) == shape), reason, code="column")
         rows = [[record.get(name) for name in columns] for record in records]
+        for field in self._decimals:
+            index = columns.index(field.name)
+            for row in rows:
+                row[index] = _format_decimal(row[index], field.type)
         native_types = _SCALAR_TYPES if null else _SCALAR_TYPES | {type(None)}  # Python writes None as ""
         if not native_types.issuperset(map(type, itertools.chain.from_iterable(rows))):
             rows = [[_format_cell(value, null) for value in row] for row in rows]
@@ -276,7 +286,19 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return text.getvalue()
 
 
+def _format_decimal(value: Any, declared: Type) -> Any:
+    """Give a number the scale of its type. A value that does not fit, as SQLite allows, stays as it is."""
+    if type(value) is float and len(text := f"{value:.{max(declared.scale, 0)}f}") <= FLOAT_DIGITS:
+        return text if float(text) == value else value  # as below, but much faster
+    try:
+        return convert_value(value, declared)
+    except ValueError:
+        return value
+
+
 def _format_cell(value: Any, null: str) -> Any:
     if value is None:
         return null
+    if type(value) is Decimal:
+        return convert_value(value, types.TEXT)
     return to_text(value) if isinstance(value, bool | list | dict) else value
