@@ -47,6 +47,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `unlisted`: the kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has
       the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
     - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
+    - `notes`: the lines about these four fields that the command prints, because they are new.
     - `resumed`: the call has continued an interrupted copy.
     - `overlaps`: `rows` may include rows that an earlier call has copied. An incremental copy into a database reads
       the rows with the last cursor value again.
@@ -66,6 +67,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
     replaced_types: dict[str, list[str]] = {}
     unlisted: dict[str, str] = {}
     stale_tables: list[str] = []
+    notes: list[str] = []
     warnings: list[str] = []
     resumed: bool = False
     error: CopyFailure | None = None

@@ -16,7 +16,7 @@ from typing import Any
 from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import is_in_data_dir, is_pattern
+from collect_node.plugin.tree import get_fixed_prefix, is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import (
     CONNECTION_KEYS,
@@ -122,7 +122,7 @@ class PluginChecker:
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
         if role == "transform" and get_function_name(table):
             pin_function(table, self.context, pointer, problems, at_sites=self.at_sites)
-        self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites)
+        self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites, mode=usage.mode)
         return plugin
 
     def bind_connection(self, role: str, table: Any, tenant: str, pointer: str, problems: SpecProblems) -> None:
@@ -288,7 +288,15 @@ class PluginChecker:
             )
 
     def _check_paths(
-        self, role: str, plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems, *, placed: bool
+        self,
+        role: str,
+        plugin: type[Plugin],
+        options: Any,
+        pointer: str,
+        problems: SpecProblems,
+        *,
+        placed: bool,
+        mode: str,
     ) -> None:
         role = "sink" if issubclass(plugin, Source) and plugin.writes_paths else role
         for path in plugin.list_paths(options):
@@ -316,7 +324,7 @@ class PluginChecker:
                     value=path,
                     remedy="use another folder",
                 )
-            elif role == "source" and find_source_paths(folder, relative) == []:
+            elif role == "source" and _is_source_missing(folder, relative, mode):
                 place = f"; the root is {self._describe_root(root)} of the node that you submit to"
                 problems.add(
                     location,
@@ -460,6 +468,12 @@ def explain_path_too_long(relative: str) -> str | None:
     if sum(is_pattern(part) for part in relative.split("/")) > MAX_WILDCARD_PARTS:
         return f"has more than {MAX_WILDCARD_PARTS} parts with a wildcard"
     return None
+
+
+def _is_source_missing(folder: str, relative: str, mode: str) -> bool:
+    """The pattern of an incremental task needs only its folder, because the files may come later."""
+    awaits_files = mode == "incremental" and is_pattern(relative)
+    return find_source_paths(folder, get_fixed_prefix(relative) if awaits_files else relative) == []
 
 
 def find_source_paths(folder: str, relative: str) -> list[Path] | None:

@@ -3,6 +3,7 @@
 command       the options of the command
 session       one call: its questions, its signals and its exit code
 arguments     turns the arguments into a task, and writes it as a task file
+logins        the caller's passwords for a task file, and the prompt
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 receipts      what a copy leaves, so that a task can continue it
 job           a checked task, its state folder and its locks
@@ -20,5 +21,6 @@ change_events chooses between the plain source of a queue and the one that mirro
 functions     the Python functions of a copy
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command
+notes         what a copy lacks besides rows, if that is new
 report        progress bars and the summary
 """

@@ -156,7 +156,7 @@ class DraftTask:
     """A task as a task file would have it, before its paths are resolved and it is checked.
 
     `secrets`: name -> value. `connections`: "source" or "sink" -> the address with its credentials. `file`: the name
-    of the task file, if there is one.
+    of the task file, if there is one; the keys of `connections` are then its URLs.
     """
 
     table: Table
@@ -253,7 +253,7 @@ def build_task(
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
-        _extract_secrets(draft, role, registry)
+        extract_secrets(draft, role, task[role], registry, prefix=f"{task['name']!s:.20}")
     return draft
 
 
@@ -546,14 +546,13 @@ def apply_setting(task: Table, setting: str) -> None:
     task[last] = text if is_text else parse_value(text)
 
 
-def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
-    """Replace each credential by the name of a secret, if the plugin takes a secret there."""
-    table = draft.table[role]
+def extract_secrets(draft: DraftTask, role: str, table: object, registry: Registry, *, prefix: str) -> None:
+    """Replace each credential of a source or sink by the name of a secret, if the plugin takes a secret there."""
     if not isinstance(table, dict) or not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
         if rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
-            stem = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
+            stem = re.sub(r"[^A-Z0-9]+", "_", f"{prefix}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)
             value = parent[key]

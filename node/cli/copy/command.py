@@ -51,6 +51,7 @@ def copy_data(
     reload: Annotated[Flag, Parameter(help="Load all rows again by key, and keep the other rows of the copy.")] = False,
     save: Annotated[Path | None, Parameter(help="Copy nothing, but write this task file for a mesh.")] = None,
     yes: Yes = False,
+    quiet: Annotated[Flag, Parameter(name=["-q", "--quiet"], help="Print only warnings and errors.")] = False,
     output: Annotated[
         Literal["table", "json"], Parameter(name=["-o", "--output"], help="json prints the result for programs.")
     ] = "table",
@@ -94,5 +95,5 @@ def copy_data(
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
     return session.run_copy_command(
         arguments, yes=yes, full_refresh=full_refresh, streams=stream, accept_new=accept_new, reload=reload,
-        output=output,
+        quiet=quiet, output=output,
     )  # fmt: skip

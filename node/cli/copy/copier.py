@@ -48,6 +48,7 @@ from node.cli.copy.losses import (
     list_upserted_tables,
 )
 from node.cli.copy.messages import CopyFailed
+from node.cli.copy.notes import select_new_notes
 from node.cli.copy.private_node import ATTEMPTS, PrivateNode
 from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
@@ -160,6 +161,7 @@ class Copier:
         self._keeps_state = True
         self._is_abandoned = False
         self._has_begun = False
+        self._replaces_file = any(target.exists() for _, target in job.list_single_files())
         self._run = ""
         self._shown_warnings: dict[str, list[str] | None] = {}
 
@@ -182,6 +184,8 @@ class Copier:
     async def _copy_streams(self) -> None:
         call = InspectJob(estimate=self._options.shows_progress, compare=True, mirrored_rows=self._list_mirrored_rows())
         self._streams = await self._inspect_task(call)
+        if not self._streams:
+            return
         self._refuse_own_tables()
         self.result.warnings += [sink.content.warning for sink in self._list_sinks() if sink.content.warning]
         self._note_new_paths()
@@ -270,7 +274,7 @@ class Copier:
             await asyncio.sleep(min(report.after or attempt / 2, 60))
         inspection = InspectJob.read_result(report)
         self.result.warnings += inspection.warnings
-        if not (streams := inspection.streams):
+        if not (streams := inspection.streams) and (self._options.full_refresh or not inspection.awaits_files):
             raise CopyFailed("source: no table matches; check --table", "source-missing")
         return streams
 
@@ -294,10 +298,12 @@ class Copier:
             ended = ("succeeded", "partial", "missing") if task.state in TERMINAL else ()
             return {row.name: row.warnings for row in task.streams if row.state in ended}
         request = self._node.request
+        identities = [sink.identity for sink in self._list_sinks() if sink.identity]
+        has_added = any(identity.run if self._is_incremental else identity.keeps_rows for identity in identities)
         return {
             stream.name: None
             for stream in self._streams
-            if not self._job.adds_records
+            if (has_added or not self._job.adds_records)
             and all(sink.identity and sink.identity.request == request for sink in stream.sinks)
         }
 
@@ -693,6 +699,15 @@ class Copier:
         self.result.unlisted = {} if is_export else differences.unlisted
         self.result.stale_tables = differences.stale_tables
         self.result.replaced_types = differences.replaced_types
+        self.result.notes += select_new_notes(self._job, self.result, has_new_columns=self._has_new_columns(task))
+
+    def _has_new_columns(self, task: Task) -> bool:
+        """Check whether this call has written a destination for the first time, or has changed its columns."""
+        failed = {stream.name for stream in task.streams if stream.error}
+        sinks = [sink for stream in self._streams if stream.name not in failed for sink in stream.sinks]
+        has_copied = all(sink.identity and (sink.content.history.run or sink.content.has_records) for sink in sinks)
+        has_changed = self._options.full_refresh or bool(task.run and task.run.schema_changes)
+        return has_changed or not (has_copied or self._replaces_file)
 
     def _check_empty_file(self, task: Task) -> bool:
         """Check whether a single file has no rows. Raises CopyFailed if it must not replace its target.

@@ -18,7 +18,7 @@ from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
-from node.cli.copy.report import ProgressBars, describe_differences, describe_sink
+from node.cli.copy.report import ProgressBars, describe_sink
 from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
@@ -40,12 +40,13 @@ UNKNOWN_SLOT_WARNING = (
 class StatusDisplay(ProgressBars):
     """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date.
 
-    `is_quiet`: it prints only the errors after which the copy tries again.
+    `is_quiet`: it prints only warnings and errors. `is_embedded`: only the errors after which the copy tries again.
     """
 
-    def __init__(self, *, is_terminal: bool, is_quiet: bool = False) -> None:
+    def __init__(self, *, is_terminal: bool, is_quiet: bool, is_embedded: bool = False) -> None:
         super().__init__((), is_shown=False)
         self._is_quiet = is_quiet
+        self._is_embedded = is_embedded
         self._is_terminal = is_terminal
         self._status_at = time.monotonic()
         self._retried = ""
@@ -55,6 +56,10 @@ class StatusDisplay(ProgressBars):
 
     def print_event(self, text: str) -> None:
         if not self._is_quiet:
+            self.print_problem(text)
+
+    def print_problem(self, text: str) -> None:
+        if not self._is_embedded:
             print_event(format_message(text))
 
     def print_retry(self, error: str) -> None:
@@ -84,8 +89,9 @@ class FollowDisplay(StatusDisplay):
         continues: bool,
         ends_at_once: bool,
         is_quiet: bool,
+        is_embedded: bool,
     ) -> None:
-        super().__init__(is_terminal=is_terminal, is_quiet=is_quiet)
+        super().__init__(is_terminal=is_terminal, is_quiet=is_quiet, is_embedded=is_embedded)
         self._node = node
         self._format_drop = format_drop
         self._continues = continues
@@ -105,7 +111,7 @@ class FollowDisplay(StatusDisplay):
         self._deliver_files()
         written = task.run.records.written if task.run else 0
         for text in self._node.alerts[self._alerts :]:
-            self.print_event(f"warning: {text}")
+            self.print_problem(f"warning: {text}")
         self.print_retry(retried)
         if (wait := task.run and task.run.sink_wait) and not self._has_explained_wait:
             self._has_explained_wait = True
@@ -136,14 +142,14 @@ class FollowDisplay(StatusDisplay):
                 "the replication slot stays, and the server keeps its log until the next call, which can fill its "
                 f"disk. When you no longer need the copy, run this in the source: {self._format_drop(slot)};"
             )
-            self.print_event(f"warning: {self.slot_warning}")
+            self.print_problem(f"warning: {self.slot_warning}")
 
     def _report_loads(self, written: int) -> None:
         tables = self.position.tables
         loading = {name for name, state in tables.items() if state.load and not state.code}
         stopped = {name for name, state in tables.items() if state.shown_status == "stopped"}
         for name in sorted(stopped - self._stopped):
-            self.print_event(f"Stopped {name}. The other tables continue.")
+            self.print_problem(f"Stopped {name}. The other tables continue.")
         if self.loaded is not None or self._continues:
             for name in sorted(loading - self._loading):
                 self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
@@ -261,7 +267,7 @@ class Follower(Copier):
             self._has_compared = True
             self._loaded_mark.touch()
             await self._note_differences(task)
-            for line in describe_differences(self.result):
+            for line in self.result.notes:
                 self._display.print_event(sanitize_text(line))
         await super()._wait_for_progress(task)
 
@@ -275,7 +281,8 @@ class Follower(Copier):
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
-            is_quiet=self._job.is_embedded,
+            is_quiet=self._options.is_quiet,
+            is_embedded=self._job.is_embedded,
         )
         return self._display
 

@@ -71,6 +71,7 @@ class CopyOptions:
     full_refresh: bool
     reload: bool
     shows_progress: bool
+    is_quiet: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()
 
@@ -133,7 +134,7 @@ def prepare_jobs(
     table = {"name": "copy"} | table
     _export_secrets(draft)
     source = table.get("source")
-    sinks = _list_sinks(table)
+    sinks = list_sinks(table)
     for section in (source, *sinks):
         if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
             is_moved = section is not source and "steps" not in table  # a step needs the file in its place
@@ -180,7 +181,7 @@ def _hash_task(table: Table, config: Config, registry: Registry) -> str:
         load[role] = _reduce_plugin_tables(load.get(role), role, registry)
     if isinstance(sinks := load.get("sinks"), dict):
         load["sinks"] = {name: _reduce_plugin_tables(sink, "sink", registry) for name, sink in sinks.items()}
-    endpoints = (table.get("source"), *_list_sinks(table))
+    endpoints = (table.get("source"), *list_sinks(table))
     load["accounts"] = [_describe_account(endpoint) for endpoint in endpoints if isinstance(endpoint, dict)]
     if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # a dismissed warning keeps the state
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
@@ -284,7 +285,7 @@ def _export_secrets(draft: DraftTask) -> None:
         os.environ[variable] = value
 
 
-def _list_sinks(table: Table) -> list[Table]:
+def list_sinks(table: Table) -> list[Table]:
     sink = table.get("sink")
     named = table.get("sinks")
     sinks = [*(sink if isinstance(sink, list) else [sink]), *(named.values() if isinstance(named, dict) else ())]

@@ -57,7 +57,7 @@ class Repeater(Copier):
                 raise
             outcome = f"retrying: {error}"
         is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
-        with RepeatDisplay(is_terminal=is_terminal) as self._display:
+        with RepeatDisplay(is_terminal=is_terminal, is_quiet=self._options.is_quiet) as self._display:
             self._print_problems(self._display)
             self._display.print_event(outcome)
             while True:
@@ -120,7 +120,7 @@ class Repeater(Copier):
         ]
         for line in lines:
             if line not in self._printed:
-                display.print_event(line)
+                display.print_problem(line)
         self._printed = frozenset(lines)
 
     def _create_display(self) -> ProgressBars:

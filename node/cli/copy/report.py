@@ -5,7 +5,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Self, get_args
+from typing import TYPE_CHECKING, Any, Self
 
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
@@ -16,7 +16,7 @@ from node.cli.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from node.systems import find_table_option
 from plugins.caller import CALLER
-from plugins.tables.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
+from plugins.tables.definitions import abbreviate_names
 from plugins.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 MAX_REASONS = 3
 """Reasons for dead letters that the summary names."""
-MAX_TYPES = 8
-"""Replaced types that the summary names."""
 MAX_BARS = 20
 """With more tables, only the running ones have a bar."""
 
@@ -192,34 +190,14 @@ def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool
     return lines
 
 
-def describe_differences(result: CopyResult) -> list[str]:
-    """Return the lines that say how the copy differs from its source besides rows. They are not warnings."""
-    objects = []
-    for kind in get_args(ObjectKind):
-        if names := result.left_out.get(kind):
-            plural = "es" if kind.endswith("index") else "s"
-            is_named = kind in (*STANDALONE_KINDS, "full-text rowid", "primary key")
-            examples = f" ({abbreviate_names(names)})" if is_named else ""
-            objects.append(f"{len(names):,} {kind}{plural * (len(names) != 1)}{examples}")
-    changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
-    lines = [f"Left out: {', '.join(objects)}"] if objects else []
-    if result.unlisted:
-        kinds = " and ".join(f"{kind}s" for kind in result.unlisted)
-        privileges = " and ".join(result.unlisted.values())
-        lines.append(f"Not copied, and could not be listed: any {kinds} (the source's user lacks {privileges})")
-    if changes:
-        lines.append(f"Stored as another type: {abbreviate_names(changes, MAX_TYPES)}")
-    if result.stale_tables:
-        lines.append(f"Gone from the source, but still in the copy: {abbreviate_names(result.stale_tables)}")
-    return lines
-
-
-def print_summary(result: CopyResult) -> None:
+def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
     """Print the tables, the warnings and the totals on standard error, which keeps standard output for data."""
     lines = []
     tables = result.tables
     if result.followed:
         lines += [f"{table.name} is stopped: {table.error}" for table in tables if table.error]
+    elif is_quiet:
+        lines += [f"{table.name} failed: {table.error}" for table in tables if table.error]
     elif len(tables) > 1:
         names, counts = (
             max(len(text) for text in column) for column in zip(*((t.name, f"{t.rows:,}") for t in tables), strict=True)
@@ -234,6 +212,16 @@ def print_summary(result: CopyResult) -> None:
         lines.append(f"{format_count(result.dead_letters, 'row')} {verb}; see {result.dead_letters_file}")
     elif result.error and result.dead_letters_file:
         lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
+    if not is_quiet:
+        lines += [*_describe_totals(result), *dict.fromkeys(result.notes)]
+    if result.error:
+        lines += f"error: {result.error.message}".split("\n")
+    sys.stderr.writelines(f"{sanitize_text(line)}\n" for line in lines)
+
+
+def _describe_totals(result: CopyResult) -> list[str]:
+    lines = []
+    tables = result.tables
     if result.overlaps and result.rows:
         lines.append("Rows with the last cursor value are copied again, so these rows may not all be new.")
     if tables and result.followed:
@@ -249,7 +237,4 @@ def print_summary(result: CopyResult) -> None:
         resumed = " (continued after an interruption)" if result.resumed else ""
         rows = format_count(result.rows, "row")
         lines.append(f"Copied {rows}{several} to {result.destination} in {result.seconds:.1f} s{resumed}")
-    lines += describe_differences(result)
-    if result.error:
-        lines += f"error: {result.error.message}".split("\n")
-    print("\n".join(map(sanitize_text, lines)), file=sys.stderr)
+    return lines

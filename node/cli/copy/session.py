@@ -37,6 +37,7 @@ from node.cli.copy.arguments import (
     split_by_table,
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
+from node.cli.copy.logins import add_logins, ask_for_password
 from node.cli.copy.messages import (
     ARGUMENT_WORDING,
     COMMAND_WORDING,
@@ -52,7 +53,7 @@ from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.cli.inputs import confirm_losses
 from node.cli.output import print_result
-from node.cli.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
+from node.cli.passwords import MAX_PROMPTS
 from node.cli.spec_files import read_specs
 from node.files import CannotStart, OutdatedDirectory
 from node.logs import keep_only_critical_logs, report_loop_error
@@ -64,6 +65,7 @@ from plugins.caller import CALLER
 from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
+from plugins.tables.definitions import abbreviate_names
 from state.storage.log import LogDamaged, UnreadableStorage
 
 
@@ -80,19 +82,21 @@ def run_copy_command(
     streams: Sequence[str] = (),
     reload: bool = False,
     accept_new: bool = False,
+    quiet: bool = False,
     output: str = "table",
 ) -> int:
     """Copy, print the result, and return the exit code."""
     started = time.monotonic()
     result = CopyResult(state="failed")
     code = run_copies(
-        arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload
-    )
+        arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload,
+        quiet=quiet,
+    )  # fmt: skip
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
         print_result(result, [], "json")
     if output == "table" or result.error:
-        print_summary(result)
+        print_summary(result, is_quiet=quiet)
     freeze_loaded_objects()  # collecting them would take a fifth of the time of a small copy
     return code
 
@@ -106,6 +110,7 @@ def run_copies(
     streams: Sequence[str],
     reload: bool,
     accept_new: bool = False,
+    quiet: bool = False,
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
@@ -115,7 +120,8 @@ def run_copies(
         streams=streams,
         accept_new=accept_new,
         reload=reload,
-        shows_progress=sys.stderr.isatty(),
+        shows_progress=sys.stderr.isatty() and not quiet,
+        is_quiet=quiet,
     )
     code = OK
     try:
@@ -134,8 +140,9 @@ def run_copies(
     if result.error is None and (failed := [table.name for table in result.tables if table.error]):
         result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
     result.warnings = [*dict.fromkeys(map(format_message, result.warnings))]
-    places = [*dict.fromkeys(table.destination for table in result.tables)]
-    result.destination = result.destination if len(places) > 1 and result.destination else ", ".join(places)
+    if len({table.destination for table in result.tables}) <= 1 or not result.destination:
+        written = [table for table in result.tables if not table.error] or result.tables
+        result.destination = abbreviate_names([*dict.fromkeys(table.destination for table in written)])
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
         code = PARTLY
     result.state = {OK: "succeeded", PARTLY: "partial"}.get(code, "failed")  # type: ignore[assignment]  # they are literals
@@ -247,15 +254,7 @@ def _copy_addresses(
             return _run_jobs_for_source(prepare, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
             role = (error.fault and error.fault.side) or "source"
-            if error.reason != "credentials":
-                raise
-            if prompts and sys.stderr.isatty():
-                print(format_message(str(error)), file=sys.stderr)
-            if prompts == MAX_PROMPTS or (completed := prompt_password(connections[role])) is None:
-                remedy = describe_password_sources(connections[role].url)
-                text = "; ".join(filter(None, [str(error), remedy]))
-                raise CopyFailed(text, error.reason, fault=error.fault) from None
-            connections[role] = completed
+            connections[role] = ask_for_password(error, connections[role], prompts)
     return None
 
 
@@ -310,15 +309,30 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         for setting in arguments.settings:
             apply_setting(table, setting)
         apply_limit(table, arguments.limit)
-        jobs += prepare_jobs(DraftTask(table=table, file=label), registry, scratch)
+        draft = DraftTask(table=table, file=label)
+        jobs += [(draft, job) for job in prepare_jobs(add_logins(draft, registry), registry, scratch)]
     failures = []
-    for job in jobs:  # as in a mesh, a sink that fails does not hold up the others
+    for draft, job in jobs:  # as in a mesh, a sink that fails does not hold up the others
         try:
-            _run_jobs([job], registry, options, result)
+            _run_file_job(draft, job, registry, options, result)
         except CopyFailed as error:
             failures.append(error if len(jobs) == 1 else CopyFailed(f"{job.task.name}: {error}", error.reason))
     if failures:
         raise CopyFailed("\n".join(map(str, failures)), failures[0].reason, failures[0].code, fault=failures[0].fault)
+
+
+def _run_file_job(draft: DraftTask, job: CopyJob, registry: Registry, options: CopyOptions, result: CopyResult) -> None:
+    """Run one job of a task file. Ask for a password if it is clear which server has refused the login."""
+    for prompts in range(MAX_PROMPTS + 1):
+        try:
+            return _run_jobs([job], registry, options, result)
+        except CopyFailed as error:
+            tables = job.task.spec.sink if error.fault and error.fault.side == "sink" else [job.task.spec.source]
+            url = " ".join({table["url"] for table in tables if table.get("url")})
+            draft.connections[url] = ask_for_password(error, draft.connections.get(url), prompts)
+        prepared = prepare_jobs(add_logins(draft, registry), registry, job.scratch)
+        job = next(other for other in prepared if other.task.name == job.task.name)
+    return None
 
 
 def _run_jobs(

@@ -28,6 +28,7 @@ from node.execution.pipeline.sink_check import (
 from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import require_capability
+from plugins.files.stores.inputs import NoMatchingFile
 from state.facts import StreamPlan
 
 
@@ -75,11 +76,13 @@ class Inspection(msgspec.Struct):
     """`warnings`: about data that the source leaves out, and copies that cannot be read back.
 
     `grown`: the rows of each mirror that has more than `InspectJob.mirrored_rows`, by table.
+    `awaits_files`: there is no stream, because the streams are the sheets of files that have not arrived yet.
     """
 
     streams: list[InspectedStream]
     warnings: list[str] = []
     grown: dict[str, int] = {}
+    awaits_files: bool = False
 
 
 class InspectJob(JobCall[Inspection], kw_only=True):
@@ -127,7 +130,13 @@ class TaskInspector:
         sizes = {}
         async with self._plugins.open_source() as source:
             if not str(self._facts.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
-                await source.check_connection()
+                try:
+                    await source.check_connection()
+                except NoMatchingFile:
+                    if self._facts.spec.mode != "incremental":
+                        raise
+                    if collects_several_streams(self._facts, source):
+                        return Inspection([], awaits_files=True)
             streams = await self._list_streams(source)
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}

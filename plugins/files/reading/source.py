@@ -80,6 +80,7 @@ from plugins.files.stores.inputs import (
     InputFile,
     InputOptions,
     LocalFiles,
+    NoMatchingFile,
     build_file_changed_error,
     find_input,
     has_partial_line,
@@ -712,7 +713,12 @@ class FileSource(Source[FileOptionsT]):
             need=needs.get(mode, "all"),
             follows="all" if (mode or "incremental") in self.log_modes else follows,
         )
-        return list_inputs(CompleteFiles(self._location, rules, self.context.warn, self._stop), self._input_options)
+        try:
+            return list_inputs(CompleteFiles(self._location, rules, self.context.warn, self._stop), self._input_options)
+        except NoMatchingFile:
+            if mode != "incremental":
+                raise
+            return []  # the files of an inbox are moved away once they are loaded
 
     def _set_mode(self, request: CollectRequest) -> None:
         pins_remote = request.mode == "full" and self.options.min_age != 0

@@ -16,7 +16,13 @@ from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, abou
 from collect_node.plugin.remedies import Phrase, Remedy, format_remedy
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
-from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
+from plugins.files.stores.inputs import (
+    FileLocation,
+    StoredFile,
+    build_file_changed_error,
+    build_missing_file_error,
+    suggest_similar_name,
+)
 from plugins.files.stores.ranged import open_range_reader
 from plugins.network.net import NetworkRules, explain_certificate_error, resolve_host
 
@@ -291,7 +297,7 @@ class BucketFiles(FileLocation):
         with self._bucket.translate_errors():
             siblings = next(iter(self._bucket.store.list(self._prefix, chunk_size=1000)), [])
         hint = suggest_similar_name(self._pattern, (meta["path"] for meta in siblings))
-        raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
+        raise build_missing_file_error(self._path, hint, awaits_files=is_pattern(self._pattern))  # it has no folders
 
     def list_names(self, limit: int) -> list[str]:
         with self._bucket.translate_errors():

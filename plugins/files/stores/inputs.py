@@ -89,6 +89,10 @@ class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
     is_remote: bool = False
 
 
+class NoMatchingFile(Permanent):
+    """The error for a pattern that matches no file, although its folder exists."""
+
+
 class FileLocation(Protocol):
     """Where the files of a source are. Both methods raise CollectError."""
 
@@ -105,6 +109,11 @@ class FileLocation(Protocol):
     def close(self) -> None:
         """Release what the location holds. By default it holds nothing."""
         return
+
+
+def build_missing_file_error(path: str, hint: str, *, awaits_files: bool) -> Permanent:
+    """`awaits_files`: the path is a pattern whose folder exists, so an incremental run has simply nothing to read."""
+    return (NoMatchingFile if awaits_files else Permanent)(f"path {path!r}: no such file{hint}", code="source-missing")
 
 
 def suggest_similar_name(name: str, others: Iterable[str]) -> str:
@@ -154,7 +163,8 @@ class LocalFiles(FileLocation):
                 problem = f"path {self._path!r}: {error.strerror}; name the folders instead of `**`"
                 raise Permanent(problem, code="path") from None
         if not names:
-            raise Permanent(f"path {self._path!r}: no such file{self._suggest_path()}", code="source-missing")
+            awaits_files = self._has_wildcard and self._has_folder()
+            raise build_missing_file_error(self._path, self._suggest_path(), awaits_files=awaits_files)
         return [f"{self._root}{name}" for name in names]
 
     def find_file(self, name: str) -> StoredFile | None:
@@ -186,6 +196,12 @@ class LocalFiles(FileLocation):
                 return False
             raise
         return True
+
+    def _has_folder(self) -> bool:
+        with contextlib.suppress(OSError):
+            self._tree.open_folder(self._prefix.rstrip("/"))
+            return True
+        return False
 
     def _suggest_path(self) -> str:
         folder, _, name = self._pattern.rpartition("/")

@@ -25,7 +25,13 @@ from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, abou
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.connections import SshTunnel
-from plugins.files.stores.inputs import FileLocation, StoredFile, suggest_similar_name, translate_read_errors
+from plugins.files.stores.inputs import (
+    FileLocation,
+    StoredFile,
+    build_missing_file_error,
+    suggest_similar_name,
+    translate_read_errors,
+)
 from plugins.files.stores.ranged import open_range_reader
 from plugins.network.net import resolve_host
 from plugins.network.tunnel import SshSession
@@ -273,7 +279,13 @@ class SftpFiles(FileLocation):
         if is_pattern(pattern) and (files := list(self._find_matches("", pattern))):
             return files
         hint = suggest_similar_name(pattern, self._server.list_entries(self._prefix))
-        raise Permanent(f"path {path!r}: no such file{hint}", code="source-missing")
+        raise build_missing_file_error(path, hint, awaits_files=is_pattern(pattern) and self._has_folder())
+
+    def _has_folder(self) -> bool:
+        with contextlib.suppress(FileNotFoundError):
+            self._server.call(self._prefix, lambda client, remote_path: client.stat(remote_path), "listed")
+            return True
+        return False
 
     def find_file(self, name: str) -> StoredFile | None:
         path = name.removeprefix(self._server.base)

@@ -72,6 +72,19 @@ def test_a_killed_copy_stores_each_row_once(remote: Place, monkeypatch: pytest.M
         assert sorted(select_rows(f"{number}/sales/*.parquet")) == select_rows("sales.csv")
 
 
+@pytest.mark.parametrize("remote", ["azurite", "sshd"], indirect=True)
+def test_a_task_file_signs_in_and_finds_an_empty_inbox(remote: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in describe_login(remote).items():
+        monkeypatch.setenv(name, value)
+    Path("job.toml").write_text(
+        f'mode = "incremental"\nsource = {{ plugin = "csv", path = "{remote.base}/*.csv" }}\n'
+        'sink = { plugin = "jsonl", path = "out" }'
+    )
+    assert read_result("job.toml").rows == 0
+    if isinstance(remote, SftpFolder):
+        read_result("job.toml", "--set", f"source.path={remote.base}/missing/*.csv", code=1)
+
+
 @pytest.mark.parametrize("remote", ["sshd"], indirect=True)
 def test_the_warnings_about_uploads_reach_the_user(remote: SftpFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in describe_login(remote).items():
