@@ -496,6 +496,7 @@ class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
         is_foreign: The destination belongs to another task, or has records that the task has not written.
         is_foreign_by_stream: `is_foreign` for each table that it has written, if the sink `RoutesChanges`.
         warning: Describes other data at the destination that will stay there.
+        records: How many it has, if the sink knows that without counting.
 
     """
 
@@ -504,6 +505,7 @@ class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
     is_foreign: bool = False
     is_foreign_by_stream: dict[str, bool] = {}
     warning: str = ""
+    records: int | None = None
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):

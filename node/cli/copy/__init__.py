@@ -12,7 +12,7 @@ folders       recognises the folders that a copy has written
 workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
-losses        decides what a copy would destroy, so that the command can ask first
+destinations  describes the destinations to `decide_write`, and words its questions
 follower      `--follow` for a source of changes
 repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command

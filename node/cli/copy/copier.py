@@ -6,9 +6,9 @@ is written, and shows whose data the destinations hold. Then the copy does one o
     continue    The state has an unfinished run, and the destinations still belong to it.
     run again   The copy adds to its earlier result: it is incremental, or it upserts or appends.
     start over  Its run gets a generation above that of every destination, so publishing it replaces their content.
-                An upsert stays in their generation instead: it reads all rows, and keeps the others.
+                An upsert or append stays in their generation instead: it reads all rows, and keeps the others.
 
-Invariant: the data that `losses` lists is replaced only after a confirmation, by a publish.
+Invariant: rows are replaced only by a publish, and only if `decide_write` or the user has allowed it.
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
+from node.cli.copy.destinations import Destinations, is_expendable
 from node.cli.copy.job import (
     OPERATIONAL_KEYS,
     CopyJob,
@@ -38,15 +39,6 @@ from node.cli.copy.job import (
     locate_endpoint,
     remove_state,
 )
-from node.cli.copy.losses import (
-    MIXED_GENERATIONS,
-    CopyIntent,
-    Risk,
-    explain_reload_obstacle,
-    has_mixed_generations,
-    list_losses,
-    list_upserted_tables,
-)
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.notes import select_new_notes
 from node.cli.copy.private_node import ATTEMPTS, PrivateNode
@@ -55,9 +47,8 @@ from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
 from node.core.change_view import collect_mirror_counts, find_change_position
-from node.core.protocol.jobs import PRIVATE_MESH_ID, JobCounts
+from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
-from node.core.scheduling.past import hash_request
 from node.core.scheduling.retries import TEMPORARY_CODES, is_outage
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
@@ -66,12 +57,13 @@ from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
-from node.execution.pipeline.sink_check import hash_transforms
+from node.execution.pipeline.sink_check import hash_filter
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
+from node.spec.write_modes import Content, Decision
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
 from plugins.concurrency import wait_for_event
@@ -95,6 +87,7 @@ RELOADED_WARNING = (
     "this command has no cursor for the rows in the sink, so it has read all rows and updated them by key; "
     "rows that the source does not have were kept{}; to remove them, empty the table and add --full-refresh"
 )
+DUPLICATES_WARNING = "this command has no cursor for the rows in the sink, so it has appended all rows of the source"
 PLAIN_CHECKPOINTS_WARNING = (
     "the checkpoints that version 3.0.0 has left in the sink are not encrypted, and may show a key or cursor that this "
     "copy masks or drops; to remove them, replace all rows with --full-refresh, or copy to a new destination and "
@@ -155,7 +148,7 @@ class Copier:
         """Output folders that did not exist before this call -> their nearest parent that did."""
         self._new_databases: set[Path] = set()
         """Database files that did not exist before this call."""
-        self._confirmed: set[str] = set()
+        self._confirmed: set[Decision] = set()
         self._has_written_rows = False
         """The work folder of a single file has rows of earlier runs."""
         self._keeps_state = True
@@ -246,9 +239,9 @@ class Copier:
             folder=str(job.folder),
             history=history,
             reloads=reloads,
-            losses=[Loss(effect=Risk.DROPS_KEPT.value, tables=dropped)] if dropped else [],
+            losses=[Loss(effect=f"the task would replace {Content.HISTORY}", tables=dropped)] if dropped else [],
             single_files=[(str(work), str(target)) for work, target in job.list_single_files()],
-            origin=self._qualify_origin(job.origin),
+            origin=job.qualify_origin(job.origin),
         )
         write_receipt(job.receipt, receipt)
 
@@ -324,7 +317,11 @@ class Copier:
         version = files.describe_source_files(job.task.spec.source.get("path"))
         version_file = job.folder / "node/source"
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
-        self._confirm_single_files()
+        if self._options.reload and (appending := self._find_appending_sink()):
+            raise UsageError(
+                f"--reload: {describe_sink(appending.table)} has no key, so its rows would be doubled; "
+                "use --full-refresh, which replaces all rows"
+            )
         if reader is None:
             self._refuse_unknown_columns()
             self._warn_of_outdated_cursor()
@@ -335,9 +332,8 @@ class Copier:
         is_edited = not job.adds_records and any(
             sink.content.is_foreign and sink.content.has_records for sink in written
         )
-        if self._options.reload:
-            await self._reload_rows()
-        elif reader is None or self._options.full_refresh or is_edited or not all(map(self._is_own, written)):
+        is_requested = self._options.full_refresh or self._options.reload
+        if reader is None or is_requested or is_edited or not all(map(self._is_own, written)):
             await self._start_over()
         elif self._options.accept_new and collect_bound_names(reader.live_task).held_back:
             await (self._start_run() if job.adds_records else self._start_over())
@@ -349,7 +345,7 @@ class Copier:
         """Go on from the state of the last call, whose task still owns the destinations."""
         job = self._job
         task = reader.describe_task()
-        self._confirm_losses(replaces=False, starts_over=False)
+        await self._confirm_writes(replaces=False)
         if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
@@ -367,12 +363,6 @@ class Copier:
             self.result.resumed = True
             if task.run and task.state in TERMINAL:
                 await self._node.write_commands([RetryRun(self._name_run("retry"), task.run.id)])
-
-    async def _reload_rows(self) -> None:
-        """Forget the cursor, and upsert all rows into the generation that the destinations have."""
-        if obstacle := explain_reload_obstacle(self._list_sinks()):
-            raise UsageError(f"--reload: {obstacle}; use --full-refresh, which replaces all rows")
-        await self._start_over()
 
     async def _replace_settings(self) -> None:
         """Store the new settings. An interrupted run would keep the old ones, so a retry continues in its place."""
@@ -392,7 +382,7 @@ class Copier:
             return run
         reader = self._node.open_task()
         run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held_back)
-        can_reload = self._is_replayable and not (self._follows or explain_reload_obstacle(self._list_sinks()))
+        can_reload = self._is_replayable and not (self._follows or self._find_appending_sink())
         self.result.warnings += explain_acceptance(run, reader, can_reload=can_reload)
         return run
 
@@ -431,24 +421,6 @@ class Copier:
                 "that were sent twice"
             )
 
-    def _confirm_single_files(self) -> None:
-        job = self._job
-        risks: dict[Risk, list[str]] = {}
-        for _, target in job.list_single_files():
-            if not files.is_foreign_file(target, self._qualify_origin(job.origin)):
-                continue
-            if files.is_foreign_file(target, self._qualify_origin(job.other_origin)):
-                risks.setdefault(Risk.REPLACES_FOREIGN, []).append(files.to_node_path(target))
-            elif job.task.spec.limit:
-                risks.setdefault(Risk.REPLACES_WHOLE, []).append(files.to_node_path(target))
-        if risks:
-            self._options.confirm([Loss(effect=risk.value, tables=tuple(names)) for risk, names in risks.items()])
-
-    def _qualify_origin(self, origin: str) -> str:
-        """Return the origin for the receipt of a single file."""
-        source = self._job.task.spec.source
-        return f"{origin} {source.get('schema')} {source.get('table') or source.get('collection')}"
-
     def _find_lost_streams(self, task: Task) -> list[str]:
         """Find the streams whose destination was deleted or emptied, although their cursor has moved."""
         if not self._is_incremental or self._job.spool or self._job.task.spec.expect.consumed:
@@ -480,14 +452,11 @@ class Copier:
         job = self._job
         node = self._node
         generations = {sink.generation for sink in self._list_sinks()}
-        keeps_rows = self._should_keep_upserted_rows()
-        means_to_replace = self._options.full_refresh or not job.adds_records
-        means_to_replace |= self._is_incremental and not self._options.reload
-        replaces = not keeps_rows and (means_to_replace or has_mixed_generations(self._list_sinks()))
-        self._confirm_losses(replaces=replaces, means_to_replace=means_to_replace)
-        if any(sink.content.is_foreign and (replaces or sink.is_always_replaced) for sink in self._list_sinks()):
-            await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
-        if keeps_rows and self._is_incremental and not self._options.reload:
+        for sink in self._list_sinks():
+            sink.has_cursor = False
+        obstacle = self._explain_generation_conflict()
+        replaces = self._should_replace(has_conflict=bool(obstacle))
+        if Decision.RELOAD in await self._confirm_writes(replaces=replaces, obstacle=obstacle):
             deletes = any(map(deletes_rows, job.task.spec.sink))
             self.result.warnings.append(RELOADED_WARNING.format(" despite on_delete" if deletes else ""))
         if (reader := node.find_task()) is None:
@@ -506,37 +475,29 @@ class Copier:
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 
-    def _should_keep_upserted_rows(self) -> bool:
-        """Decide whether a start-over updates existing rows by key. Raises UsageError if it must do so, but cannot.
+    def _should_replace(self, *, has_conflict: bool) -> bool:
+        """Decide whether a start-over begins a new generation. For an append or upsert, that must lose nothing."""
+        job = self._job
+        if self._options.full_refresh or not job.adds_records:
+            return True
+        if self._follows:  # a new position in the log needs a new generation
+            return not job.states_mode or any(sink.identity for sink in self._list_sinks())
+        is_lossless = all(is_expendable(job, sink) for sink in self._list_sinks())
+        return is_lossless and (has_conflict or self._is_incremental) and not self._options.reload
 
-        It must if the user has stated the upsert, or if some rows are of another source.
-        """
-        tables = list_upserted_tables(self._list_sinks())
-        if not tables or self._options.full_refresh or self._follows:
-            return False
-        own = (self._node.request, hash_request(PRIVATE_MESH_ID, self._job.other_origin))
-        is_stated = self._options.reload or any(sink.get("mode") == "upsert" for sink in self._job.task.spec.sink)
-        is_own = all(table.identity and table.identity.request in own for table in tables)
-        must_keep = is_stated or not is_own or any(table.content.is_foreign for table in tables)
-        if obstacle := self._explain_upsert_obstacle(tables):
-            if must_keep:
-                raise UsageError(f"sink: {obstacle}; to replace all rows, add --full-refresh")
-            return False
-        return must_keep or any(table.is_edited or (table.identity and table.identity.keeps_rows) for table in tables)
+    def _explain_generation_conflict(self) -> str:
+        """Say why a start-over would replace rows even without a new generation; "" if it would not."""
+        sinks = self._list_sinks()
+        newest = max(sink.generation for sink in sinks)
+        kept = [sink.content.history for sink in sinks if sink.content.has_records and not sink.is_always_replaced]
+        if any(history.run and history.generation < newest for history in kept):
+            return "an earlier copy has started over in only some of the tables; copy one --table at a time"
+        if any(history.run for history in kept) and self._is_state_ahead(newest):
+            return f"the saved state belongs to rows that were replaced; delete {self._job.folder}"
+        return ""
 
-    def _explain_upsert_obstacle(self, tables: Sequence[InspectedSink]) -> str:
-        """Say why a start-over cannot keep the rows of these tables; "" if it can."""
-        if has_mixed_generations(self._list_sinks()):
-            return f"{MIXED_GENERATIONS}; to keep the rows, copy one --table at a time"
-        is_published = any(table.content.history.run for table in tables)
-        if is_published and self._is_state_ahead(max(sink.generation for sink in self._list_sinks())):
-            return f"the saved state belongs to rows that were replaced; to keep the rows, delete {self._job.folder}"
-        if not self._is_incremental or self._options.reload:
-            return ""
-        transforms = hash_transforms(self._job.task.spec)
-        if self._hides_fields and any(table.identity and table.identity.transforms != transforms for table in tables):
-            return "its rows were copied with other transforms, and may show the fields that this copy hides"
-        return explain_reload_obstacle(self._list_sinks())
+    def _find_appending_sink(self) -> InspectedSink | None:
+        return next((sink for sink in self._list_sinks() if sink.mode == "append"), None)
 
     def _is_state_ahead(self, generation: int) -> bool:
         """Check whether the next run of the saved task would be of a newer generation than the sinks have."""
@@ -545,7 +506,11 @@ class Copier:
         current = reader.effective.generation
         step = int(current < generation)  # each stream starts over when the task catches up
         states = collect_stream_states(reader.facts)
-        filled = [stream.name for stream in self._streams if stream.name and list_upserted_tables(stream.sinks)]
+        filled = [
+            stream.name
+            for stream in self._streams
+            if stream.name and any(sink.keeps_rows and sink.content.has_records for sink in stream.sinks)
+        ]
         return current > generation or any(
             states[name].plan.generation + step > generation for name in filled if name in states
         )
@@ -558,29 +523,28 @@ class Copier:
         plugins = [sink["plugin"] for sink in self._job.task.spec.sink if find_table_option(sink["plugin"])]
         return not all(issubclass(self._registry.get_sink(plugin), Verifiable) for plugin in plugins)
 
-    def _confirm_losses(
-        self, *, replaces: bool, starts_over: bool = True, means_to_replace: bool = True, only: Sequence[str] = ()
-    ) -> None:
-        """Ask about what the run would destroy, unless the user has agreed to that. `only`: in these streams."""
+    async def _confirm_writes(self, *, replaces: bool, obstacle: str = "", only: Sequence[str] = ()) -> set[Decision]:
+        """Ask or refuse as `decide_write` says, and take over the destinations that the run replaces.
+
+        `replaces`: it begins a new generation. `obstacle`: why it cannot keep rows. `only`: in these streams.
+        """
         streams = [stream for stream in self._streams if not only or stream.name in ("", *only)]
-        sinks = [sink for stream in streams for sink in stream.sinks]
-        sinks = [sink for sink in sinks if not (self._job.spool and sink.table.get("path"))]
-        is_forgotten = self._is_incremental and not all(self._is_own(sink) for sink in sinks if sink.identity)
-        intent = CopyIntent(
-            request=self._node.request,
-            other_request=hash_request(PRIVATE_MESH_ID, self._job.other_origin),
-            is_sample=self._job.task.spec.limit is not None,
-            starts_over=starts_over,
-            replaces=replaces,
-            means_to_replace=means_to_replace,
-            lacks_cursor=starts_over and is_forgotten and not (self._options.full_refresh or self._options.reload),
-            has_transforms=bool(hash_transforms(self._job.task.spec)),
-            follows=self._follows,
-            keeps_history=self._follows and get_traits(self._job.task.spec.sink[0]).is_file,
+        destinations = Destinations(
+            job=self._job, registry=self._registry, replaces=replaces, options=self._options, obstacle=obstacle
         )
-        losses = [loss for loss in list_losses(sinks, intent) if loss.effect not in self._confirmed]
-        self._options.confirm(losses)
-        self._confirmed |= {loss.effect for loss in losses}
+        decisions = destinations.decide_writes(streams)
+        if questions := decisions - {Decision.GO_ON, Decision.RELOAD, *self._confirmed}:
+            if self._options.confirm:
+                counted = await self._inspect_task(InspectJob(count=True))
+                self._options.confirm(destinations.list_questions(streams, counted), questions == {Decision.ASK_MODE})
+            self._confirmed |= questions
+            self.result.warnings += [DUPLICATES_WARNING] * (Decision.ASK_DUPLICATES in questions)
+        replaced = [
+            sink for sink in self._list_sinks() if replaces or (sink.is_always_replaced and not sink.has_cursor)
+        ]
+        if not only and any(sink.content.is_foreign for sink in replaced):
+            await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
+        return decisions
 
     def _abandon_open_run(self) -> list[Command]:
         request = self._node.open_task().live_task.find_next_request()
@@ -732,7 +696,8 @@ class Copier:
             for work, target in self._job.list_single_files():
                 place = files.to_node_path(target)
                 if work.exists():
-                    files.move_work_file(work, target, self._qualify_origin(self._job.origin), is_empty=is_empty)
+                    origin = self._job.qualify_origin(self._job.origin)
+                    files.move_work_file(work, target, origin, hash_filter(self._job.task.spec), is_empty=is_empty)
         except BrokenPipeError:
             raise
         except OSError as error:

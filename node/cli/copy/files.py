@@ -33,6 +33,8 @@ from state.storage.durable import replace_file
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
 _WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
+_DELIVERED = "delivered"
+_FILTER_MARK = " filter="
 _NO_ROWS = "no rows"
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
 
@@ -158,12 +160,23 @@ def is_foreign_file(target: Path, origin: str) -> bool:
     return True
 
 
+def has_other_filter(target: Path, row_filter: str) -> bool:
+    """Compare `hash_filter` with the receipt of a file that is not foreign. That of version 3.0.0 has no filter."""
+    return _locate_receipt(target).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
+
+
+def is_built_from(target: Path, work: Path) -> bool:
+    """Check whether the file is as its work folder has delivered it. That needs no state folder."""
+    receipt = work.with_name(_DELIVERED)
+    return receipt.exists() and hash_value(_read_version(target)) in receipt.read_text().split()
+
+
 def has_rows(target: Path) -> bool:
     """Check whether the file has content, and is not a copy without rows, such as a header alone."""
     return is_foreign_file(target, _NO_ROWS)
 
 
-def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> None:
+def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is_empty: bool) -> None:
     """Put the finished file in its place, in one step. Raises OSError, and then leaves the target as it was."""
     if compress := COMPRESSORS.get(addresses.split_suffix(target.name)[1]):
         with work.open("rb") as plain, work.with_name("compressed").open("wb") as file:
@@ -178,7 +191,10 @@ def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> 
     versions = [hash_value([origin, _read_version(path)]) for path in (target, work)]  # a crash may leave either
     if is_empty:
         versions.append(hash_value([_NO_ROWS, _read_version(work)]))
-    replace_file(_locate_receipt(target), " ".join(versions).encode())
+    replace_file(_locate_receipt(target), f"{' '.join(versions)}{_FILTER_MARK}{row_filter}".encode())
+    replace_file(
+        work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (target, work)).encode()
+    )
     replace_path(work, target)
     sync_folder(target.parent)
 

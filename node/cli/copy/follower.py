@@ -258,7 +258,7 @@ class Follower(Copier):
             if name not in tables:
                 near = find_nearest_name(name, tables)
                 raise UsageError(f"--stream: the copy has no table {name!r}" + f"; did you mean {near}?" * bool(near))
-        self._confirm_losses(replaces=True, only=names)
+        await self._confirm_writes(replaces=True, only=names)
         await self._start_run(refreshed=names)
 
     async def _wait_for_progress(self, task: Task) -> None:

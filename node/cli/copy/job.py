@@ -62,12 +62,13 @@ SMALL_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class CopyOptions:
-    """`confirm` asks about losses, if there are any, and raises CopyFailed unless the user agrees.
+    """`confirm` asks about losses, and raises CopyFailed unless the user agrees. None: the user has agreed already.
 
+    Its second argument says that only a write mode is missing.
     `streams`: the only tables of a change stream to which `full_refresh` applies.
     """
 
-    confirm: Callable[[Sequence[Loss]], None]
+    confirm: Callable[[Sequence[Loss], bool], None] | None
     full_refresh: bool
     reload: bool
     shows_progress: bool
@@ -82,7 +83,8 @@ class CopyJob:
 
     `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
     `channel`: see `CopyArguments`. `definition`: a digest of all that decides which rows the sinks hold.
-    `is_embedded`: it is a step of another command, which reports the result.
+    `is_embedded`: it is a step of another command, which reports the result. `states_mode`: the user has given a sink
+    a mode or a key. The checked task omits a mode that is its default.
     """
 
     task: CheckedSpec
@@ -96,6 +98,7 @@ class CopyJob:
     channel: int | None
     definition: str
     is_embedded: bool = False
+    states_mode: bool = False
 
     @property
     def receipt(self) -> Path | None:
@@ -114,6 +117,11 @@ class CopyJob:
         """Whether a run adds to the result of the one before, so that the state must be kept between calls."""
         spec = self.task.spec
         return spec.mode == "incremental" or any(sink.get("mode") in ("append", "upsert") for sink in spec.sink)
+
+    def qualify_origin(self, origin: str) -> str:
+        """Return the origin for the receipt of a single file."""
+        source = self.task.spec.source
+        return f"{origin} {source.get('schema')} {source.get('table') or source.get('collection')}"
 
     def list_single_files(self) -> list[tuple[Path, Path]]:
         """List each single output file as the path where it is built, and its target."""
@@ -153,6 +161,7 @@ def prepare_jobs(
     for section in (source, *sinks):
         if isinstance(section, dict) and section.get("plugin") == CALLER:
             section["folder"] = str(scratch)
+    states_mode = any(sink.keys() & {"mode", "key"} for sink in sinks)
     jobs = [
         CopyJob(
             task=task,
@@ -164,6 +173,7 @@ def prepare_jobs(
             scratch=scratch,
             letters_file=_name_folder(lasting, table, task) / "dead-letters.jsonl",
             channel=channel,
+            states_mode=states_mode,
             definition=_hash_definition(task, registry, list_digests(config.exec, table)),
         )
         for task in _check_task(table, draft, config, registry)

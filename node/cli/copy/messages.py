@@ -39,6 +39,7 @@ STREAM_WORDING = {"full-refresh": "repeat the command with{option}{stream}"}
 """For a copy that can load a single table again."""
 ARGUMENT_WORDING = COMMAND_WORDING | {
     "set": "add --set {setting}",
+    "write-mode": "add --write-mode",
     "set-key": "set --key",
     "add-key": "add --key",
     "drop-key": "leave out --key, or copy into a database",

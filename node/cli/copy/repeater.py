@@ -100,7 +100,9 @@ class Repeater(Copier):
         if backlog.keys() - {stream.name for stream in self._streams}:  # a new stream may meet somebody else's table
             self._streams = await self._inspect_task(InspectJob())
             self._refuse_own_tables()
-            self._confirm_losses(replaces=False)
+            for sink in self._list_sinks():
+                sink.has_cursor = self._is_own(sink)
+            await self._confirm_writes(replaces=False)
         await self._start_run()
         self._finish_run(*await self._wait_for_run())
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import dataclasses
 import errno
-import functools
 import os
 import shutil
 import signal
@@ -26,7 +25,7 @@ from collect_node.plugin.remedies import use_wording
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopiedTable, CopyFailure, CopyResult
-from collect_node.schema.losses import Loss
+from collect_node.schema.losses import Loss, describe_losses
 from node.cli.copy import files
 from node.cli.copy.arguments import (
     CopyArguments,
@@ -115,7 +114,7 @@ def run_copies(
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
     options = CopyOptions(
-        confirm=functools.partial(_confirm_replacement, yes=yes),
+        confirm=None if yes else _confirm_losses,
         full_refresh=full_refresh,
         streams=streams,
         accept_new=accept_new,
@@ -198,12 +197,14 @@ def _create_scratch_folder() -> Iterator[Path]:
         yield Path(name)
 
 
-def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
+def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool) -> None:  # noqa: FBT001 -- a callback
+    """A script that lacks only a write mode is not told of --yes, which would also answer all later questions."""
     shown = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in losses]
     try:
-        confirm_losses(shown, yes=yes)
+        confirm_losses(shown, yes=False)
     except CommandError as error:
-        raise CopyFailed(str(error).replace("\n", " "), "unconfirmed", error.code) from None
+        text = describe_losses(shown) if lacks_mode and isinstance(error, UsageError) else str(error)
+        raise CopyFailed(text.replace("\n", " "), "unconfirmed", error.code) from None
 
 
 def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:

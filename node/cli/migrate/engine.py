@@ -87,7 +87,7 @@ class CopyEngine:
         folder = self._folder / name / "collect" / "copies" / job.folder.name  # where version 3.0.0 has it
         job = dataclasses.replace(job, folder=folder, letters_file=folder / job.letters_file.name, is_embedded=True)
         options = CopyOptions(
-            confirm=lambda _: None,
+            confirm=None,
             full_refresh=False,
             reload=False,
             accept_new=True,

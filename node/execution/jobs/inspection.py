@@ -6,7 +6,17 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import FollowsLog, Permanent, RoutesChanges, Source, TableError, Verifiable, blame_table
+from collect_node.plugin import (
+    Comparable,
+    FollowsLog,
+    Permanent,
+    RoutesChanges,
+    Source,
+    TableError,
+    Verifiable,
+    blame_table,
+)
+from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.facts import JobFacts
@@ -23,6 +33,8 @@ from node.execution.pipeline.sink_check import (
     decode_identity,
     get_fingerprint,
     has_added_rows,
+    hash_filter,
+    hash_transforms,
     is_copy_edited,
 )
 from node.execution.stages.mirror_counts import count_grown_mirrors
@@ -37,6 +49,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
     `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
+    `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
     `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
     """
 
@@ -48,6 +61,8 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     keeps_rows: bool
     is_edited: bool
     is_log: bool = False
+    has_other_filter: bool = False
+    has_other_transforms: bool = False
     has_cursor: bool = False
 
     @property
@@ -57,6 +72,13 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     @property
     def upserts(self) -> bool:
         return self.table.get("mode") == "upsert"
+
+    @property
+    def mode(self) -> str:
+        """What a run does to the rows. A sink that is no log and cannot replace, such as Redis, overwrites by key."""
+        if self.upserts or (self.content.has_records and not (self.can_replace or self.is_log)):
+            return "upsert"
+        return "append" if self.keeps_rows or not self.can_replace else "replace"
 
     @property
     def is_always_replaced(self) -> bool:
@@ -91,6 +113,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     Attributes:
         estimate: Get the sizes of several streams.
         compare: Check the fingerprints.
+        count: Count the rows of the destinations.
         take_over: Make the task the owner of foreign destinations.
         keeps_rows: With `take_over`, only of the destinations that each run replaces.
         discard: Remove unpublished records.
@@ -103,6 +126,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
 
     estimate: bool = False
     compare: bool = False
+    count: bool = False
     take_over: bool = False
     keeps_rows: bool = False
     discard: bool = False
@@ -165,7 +189,7 @@ class TaskInspector:
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
         sink_class = find_group_sink(self._plugins.facts)
-        if sink_class is None or len(streams) < MIN_STREAMS:
+        if sink_class is None or self._call.count or len(streams) < MIN_STREAMS:
             return {}
         self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
@@ -261,6 +285,9 @@ class TaskInspector:
             copied_rows = self._call.copied_rows.get(plugins.facts.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)
+            if self._call.count and content.has_records and content.records is None and isinstance(sink, Comparable):
+                with contextlib.suppress(Permanent):  # the user may lack the right to read
+                    content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = _describe_sink(plugins.facts, index, content, is_edited=is_edited)
             takes_over = self._call.take_over and (inspected.is_always_replaced or not self._call.keeps_rows)
             if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
@@ -272,10 +299,17 @@ class TaskInspector:
 
 def _describe_sink(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
     traits = facts.get_sink_traits(index)
+    identity = decode_identity(content.history.identity)
+    has_other_transforms = identity is not None and identity.transforms != hash_transforms(facts.spec)
+    has_other_filter = has_other_transforms and bool(hash_filter(facts.spec))
+    if identity and identity.row_filter is not None:
+        has_other_filter = identity.row_filter != hash_filter(facts.spec)
     return InspectedSink(
         table=facts.spec.sink[index],
         content=content,
-        identity=decode_identity(content.history.identity),
+        identity=identity,
+        has_other_filter=has_other_filter,
+        has_other_transforms=has_other_transforms,
         can_replace="replace" in traits.modes,
         can_upsert="upsert" in traits.modes,
         keeps_rows=facts.keeps_deleted_rows(index),

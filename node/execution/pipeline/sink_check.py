@@ -59,6 +59,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
     `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `row_filter`: see `hash_filter`; version 3.0.0 has stored none.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so.
@@ -71,6 +72,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     after: str = ""
     keeps_rows: bool = False
     transforms: str = ""
+    row_filter: str | None = None
     mask_keys: tuple[KeyBinding, ...] = ()
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
@@ -366,10 +368,25 @@ def hash_transforms(spec: TaskSpec) -> str:
     return hashlib.blake2b(encoded, digest_size=8).hexdigest()
 
 
+def hash_filter(spec: TaskSpec) -> str:
+    """Return a digest of the conditions that choose the rows of a task; "" if it has none."""
+    conditions = [spec.source.get("filter"), *(table.get("where") for table in spec.transform)]
+    encoded = msgspec.json.encode([*filter(None, conditions)], order="deterministic")
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest() if any(conditions) else ""
+
+
 def needs_fingerprint(facts: JobFacts, index: int) -> bool:
-    """A copy that keeps rows needs none, because starting it over is always confirmed. Steps may change the rows."""
+    """A copy that keeps rows needs none, because starting it over is always confirmed.
+
+    Neither does a stated replacement, which is never confirmed. Steps may change the rows.
+    """
     is_replaced = facts.job.fingerprints and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
-    return is_replaced and facts.job.past is not None and not facts.spec.steps
+    return (
+        is_replaced
+        and facts.spec.sink[index].get("mode") != "replace"
+        and facts.job.past is not None
+        and not facts.spec.steps
+    )
 
 
 async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
@@ -465,6 +482,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         generation=job.generation,
         keeps_rows=facts.keeps_deleted_rows(index),
         transforms=hash_transforms(facts.spec),
+        row_filter=hash_filter(facts.spec),
         mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
         state_format=STATE_FORMAT,
         is_command=job.fingerprints,

@@ -521,14 +521,15 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         owner = self._read_owner(self._store)
         log = read_log(self._store)
         runs = log.runs
-        has_rows = any(part.records for visible in log.list_visible_runs() for part in visible.parts)
-        has_rows = has_rows or bool(log.archive and log.archive.records)
+        rows = sum(part.records for visible in log.list_visible_runs() for part in visible.parts)
+        rows += log.archive.records if log.archive else 0
         has_file = bool(self._single_file) and self._parent_store.has_file(self._single_file)
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
         others = [name for name in others if name != MANIFEST_FILE]
         return SinkContent(
             history=_build_history(log, owner, task),
-            has_records=has_rows or (has_file and not (runs and owner.task == task)),
+            records=rows or None,
+            has_records=rows > 0 or (has_file and not (runs and owner.task == task)),
             is_foreign=owner.task != task and (has_file or owner.task != "unknown"),
             warning=f"{self._path} also has files that are not part of the copy, such as {others[0]}" if others else "",
         )

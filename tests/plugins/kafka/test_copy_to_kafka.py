@@ -56,7 +56,7 @@ def test_incremental_copies_send_each_row_once(kafka: str) -> None:
     assert read_result("shop.db", *arguments).warnings == []
     locate_state().rename("lost")
     refused = run_copy("shop.db", *arguments)
-    assert (refused.returncode, "would send all rows a second time" in refused.stderr) == (2, True)
+    assert (refused.returncode, "may store some twice" in refused.stderr) == (2, True)
     for table in ("orders", "notes"):
         keys = [message.key() for message in wait_for_messages(kafka, f"{prefix}.{table}", 5)]
         assert Counter(keys) == Counter([b"1", b"2", b"3", b"4", b"100"])

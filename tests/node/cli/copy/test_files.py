@@ -63,7 +63,7 @@ def test_a_file_becomes_one_file_and_only_its_own_copy_is_replaced_unasked() -> 
     Path("sales.parquet").write_text("my own data")
     before = read_tree()
     code, message = read_error("sales.csv", "sales.parquet", code=2)
-    assert (code, "--yes" in message, read_tree()) == ("unconfirmed", True, before)
+    assert (code, "--write-mode replace" in message, read_tree()) == ("unconfirmed", True, before)
     read_result("sales.csv", "sales.parquet", "--yes")
     assert select_rows("sales.parquet") == select_rows("sales.csv")
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from collect_node import CopyFailed, InvalidInput, copy
+from collect_node import InvalidInput, copy
 from collect_node.client.functions import hash_function
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import prepare_jobs
@@ -35,10 +35,7 @@ def test_an_incremental_copy_notices_that_its_function_was_edited() -> None:
     Path("f.py").write_text("def run(row):\n    return {**row, 'v': row['v'].upper()}\n")
     read_result(*command)
     Path("f.py").write_text("def run(row):\n    return {**row, 'v': row['v'].title()}\n")
-    error = read_result(*command, code=2).error
-    assert error is not None
-    assert "another version of its function" in error.message
-    read_result(*command, "--reload")
+    assert "updated them by key" in str(read_result(*command).warnings)
     assert query("out.db", "SELECT v FROM a ORDER BY id") == [("Ada",), ("Grace",), ("Alan",)]
 
 
@@ -70,8 +67,7 @@ def test_a_function_that_changes_its_own_state_continues_its_copy() -> None:
     copy("shop.db", "out.db", incremental="id", transform=note)
     query("shop.db", "INSERT INTO a VALUES (4, 'new')")
     assert copy("shop.db", "out.db", incremental="id", transform=note).rows == 2
-    with pytest.raises(CopyFailed, match="another version of its function"):
-        copy("shop.db", "out.db", incremental="id", transform=lambda row: row)
+    assert copy("shop.db", "out.db", incremental="id", transform=lambda row: row).rows == 4
 
 
 def test_the_digest_of_a_function_covers_what_it_uses() -> None:

@@ -139,10 +139,11 @@ def test_a_reload_with_another_filter_removes_only_the_rows_that_fail_it() -> No
 
 
 @pytest.mark.usefixtures("_shop")
-def test_a_sample_by_key_recognises_the_complete_copy() -> None:
+def test_a_sample_by_key_keeps_the_complete_copy() -> None:
     arguments = ("shop.db", "copy.db", "--key", "id")
     read_result(*arguments)
-    assert "a complete copy of this source" in read_error(*arguments, "--limit", "1", code=2)[1]
+    read_result(*arguments, "--limit", "1")
+    assert run_sql("copy.db", ROWS) == [(1, "a"), (2, "b")]
 
 
 @pytest.mark.usefixtures("_shop")

@@ -1,0 +1,200 @@
+"""Describes the destinations of a copy to `decide_write`, and words its answers for the command.
+
+The identity in a sink says which source was copied there, and with which filter. The inspection says whether somebody
+else has written there since. A single file has a receipt instead.
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from collect_node.plugin.data import TransformNames
+from collect_node.plugin.remedies import Phrase
+from collect_node.schema.losses import Loss
+from node.cli.copy import files
+from node.cli.copy.job import CopyJob, CopyOptions
+from node.cli.copy.report import describe_sink
+from node.cli.copy.samples import SAMPLE_SUFFIX
+from node.cli.failures import UsageError
+from node.core.protocol.jobs import PRIVATE_MESH_ID
+from node.core.scheduling.past import hash_request
+from node.execution.jobs.inspection import InspectedSink, InspectedStream
+from node.execution.pipeline.sink_check import hash_filter
+from node.spec.effective import deletes_rows, keeps_rows
+from node.spec.streams import bind_transform, list_all_transforms
+from node.spec.write_modes import Content, Decision, Write, decide_write, describe_question, find_stated_mode
+from plugins.registry import Registry
+from plugins.traits import get_traits
+
+
+def is_expendable(job: CopyJob, sink: InspectedSink) -> bool:
+    """Check whether a new generation would delete no row of this destination that the job's mode keeps."""
+    content = _classify_content(job, sink)
+    is_plain_copy = content is Content.OWN_COPY and not (job.states_mode and sink.keeps_rows)
+    return content is Content.NOTHING or is_plain_copy or sink.mode == "replace" or not sink.can_replace
+
+
+def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
+    """Say what a destination holds. The messages of others in a log are never touched, so they do not count."""
+    if target := _find_unbuilt_file(job, sink):
+        return _classify_file(job, target)
+    if not sink.content.has_records or (job.spool and sink.table.get("path")):
+        return Content.NOTHING
+    identity = sink.identity
+    origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
+    is_only_taken_over = sink.content.history.generation < 0
+    if identity is None or identity.request not in origins or is_only_taken_over:
+        return Content.NOTHING if sink.is_log else Content.FOREIGN
+    is_sample = origins[identity.request].endswith(SAMPLE_SUFFIX)
+    if sink.is_log:
+        return Content.HISTORY
+    cases = {
+        Content.COMPLETE_COPY: job.task.spec.limit and not is_sample,
+        Content.OTHER_FILTER: sink.has_other_filter and not is_sample,
+        Content.HISTORY: identity.keeps_rows,
+        Content.EDITED: sink.is_edited or sink.content.is_foreign,
+    }
+    return next((content for content, applies in cases.items() if applies), Content.OWN_COPY)
+
+
+def _find_unbuilt_file(job: CopyJob, sink: InspectedSink) -> Path | None:
+    """Return the single file of a sink, if it has rows that the parts in its work folder lack."""
+    work = files.to_local_path(sink.table.get("path"))
+    target = files.find_target(sink.table.get("path"))
+    if not (work and target and files.has_rows(target)):
+        return None
+    is_delivered = files.is_built_from(target, work) or not files.is_foreign_file(
+        target, job.qualify_origin(job.origin)
+    )
+    return None if is_delivered and sink.content.has_records and sink.identity and sink.identity.keeps_rows else target
+
+
+def _classify_file(job: CopyJob, target: Path) -> Content:
+    is_sample = job.task.spec.limit is not None
+    if not files.is_foreign_file(target, job.qualify_origin(job.origin)):
+        is_same = is_sample or not files.has_other_filter(target, hash_filter(job.task.spec))
+        return Content.OWN_COPY if is_same else Content.OTHER_FILTER
+    if files.is_foreign_file(target, job.qualify_origin(job.other_origin)):
+        return Content.FOREIGN
+    return Content.COMPLETE_COPY if is_sample else Content.OWN_COPY
+
+
+@dataclass(frozen=True, kw_only=True)
+class Destinations:
+    """The destinations of the next run.
+
+    `replaces`: it begins a new generation. `obstacle`: why it cannot keep their rows.
+    """
+
+    job: CopyJob
+    registry: Registry
+    replaces: bool
+    options: CopyOptions
+    obstacle: str
+
+    def decide_writes(self, streams: Sequence[InspectedStream]) -> set[Decision]:
+        """Raises UsageError if a destination is refused."""
+        decisions = set()
+        for sink, write in self._list_writes(streams):
+            decisions.add(decide_write(write))
+            if Decision.REFUSE in decisions:
+                raise UsageError(
+                    f"{describe_sink(sink.table)} cannot keep its rows: {self._explain_obstacle(sink, write.content)}; "
+                    "to replace all rows, add --full-refresh"
+                )
+        return decisions
+
+    def list_questions(self, streams: Sequence[InspectedStream], counted: Sequence[InspectedStream]) -> list[Loss]:
+        """Return each question once, with its destinations. `counted`: an inspection that has counted their rows."""
+        counts = {describe_sink(sink.table): sink.content.records for stream in counted for sink in stream.sinks}
+        questions: dict[tuple[str, str | None], dict[str, int]] = {}
+        for sink, write in self._list_writes(streams):
+            if effect := describe_question(write):
+                name = describe_sink(sink.table)
+                questions.setdefault((effect, self._offer_remedy(sink, write)), {})[name] = counts.get(name) or 0
+        return [
+            Loss(
+                effect=f"the copy would {effect}",
+                tables=tuple(rows),
+                rows=sum(rows.values()) if all(rows.values()) else None,
+                alternative=remedy,
+            )
+            for (effect, remedy), rows in questions.items()
+        ]
+
+    def _list_writes(self, streams: Sequence[InspectedStream]) -> list[tuple[InspectedSink, Write]]:
+        return [
+            (sink, self._describe_write(sink, find_stated_mode(self.job.task.spec, stream.name, index)))
+            for stream in streams
+            for index, sink in enumerate(stream.sinks)
+        ]
+
+    def _describe_write(self, sink: InspectedSink, stated_mode: str) -> Write:
+        continues = sink.has_cursor and not (self.replaces or _find_unbuilt_file(self.job, sink))
+        content = self._judge_content(sink, continues=continues)
+        is_incremental = self.job.task.spec.mode == "incremental"
+        drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
+        return Write(
+            mode=sink.mode,
+            is_stated=sink.mode == stated_mode,
+            content=content,
+            refreshes=self.replaces and sink.can_replace and sink.mode != "replace",
+            lacks_cursor=is_incremental and not (continues or self.options.reload or self.options.full_refresh),
+            deletes=sink.upserts and sink.identity is not None and (drops_rows or deletes_rows(sink.table)),
+            is_blocked=not continues and bool(self._explain_obstacle(sink, content)),
+        )
+
+    def _judge_content(self, sink: InspectedSink, *, continues: bool) -> Content:
+        """Correct `_classify_content` by what only this call knows."""
+        content = _classify_content(self.job, sink)
+        if continues and (sink.keeps_rows or not (content.is_of_other_job or sink.is_edited)):
+            return Content.OWN_COPY
+        if self._follows and get_traits(sink.table).is_file and content is not Content.FOREIGN:
+            return Content.NOTHING  # a history of changes is never replaced
+        if self._follows and content is Content.OWN_COPY and not self.options.full_refresh:
+            return Content.HISTORY  # only the lost state could tell whether others have added rows to the mirror
+        return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
+
+    def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
+        if sink.mode == "replace" or not sink.can_replace:
+            return ""
+        if _find_unbuilt_file(self.job, sink):
+            return "a single file grows only if each copy into it appends; copy into a folder"
+        is_reload = sink.upserts and self.job.task.spec.mode == "incremental" and not self.options.reload
+        if (
+            is_reload
+            and sink.has_other_transforms
+            and content is not Content.FOREIGN
+            and any(step.hides for step in self._steps)
+        ):
+            return "they were copied with other transforms, and may show the fields that this copy hides"
+        return self.obstacle
+
+    def _offer_remedy(self, sink: InspectedSink, write: Write) -> str | None:
+        if self._follows:
+            return "the history in this folder is kept" if get_traits(sink.table).is_file else None
+        modes = {
+            "replace": sink.can_replace and self.job.task.spec.mode == "full",
+            "append": sink.can_replace and not files.find_target(sink.table.get("path")),
+            "upsert": sink.can_upsert,
+        }
+        choices = "|".join(mode for mode, is_possible in modes.items() if is_possible)
+        remedies = {
+            Decision.ASK_MODE: f"to say what you mean, {Phrase('write-mode', 'set the mode of the sink to')} {choices}",
+            Decision.ASK_REFRESH: "--reload in place of --full-refresh keeps them" if sink.upserts else None,
+            Decision.ASK_DUPLICATES: "--full-refresh replaces them instead" if sink.can_replace else None,
+            Decision.ASK_DELETES: "to keep them, give this copy a name of its own with --set name=NAME",
+        }
+        if write.mode == "replace" and self.job.adds_records:
+            return "it lacks the key or the cursor column, so it is copied in full; to allow that, add --yes"
+        return remedies[decide_write(write)]
+
+    @property
+    def _follows(self) -> bool:
+        return self.registry.get_source(self.job.task.spec.source["plugin"]).captures_changes
+
+    @functools.cached_property
+    def _steps(self) -> list[TransformNames]:
+        bound = (bind_transform(self.registry, table) for table in list_all_transforms(self.job.task.spec))
+        return [plugin.describe_names(options) for plugin, options in bound]

@@ -1,0 +1,103 @@
+"""Decides whether a job may write to a destination that has rows: go on, reload by key, ask or refuse.
+
+`collect copy` takes the facts from an inspection of its sinks, and a node takes them from the history of the task.
+
+Invariant: a confirmation is no input. It lets a job go on in the mode of its options, and never changes that mode.
+"""
+
+import enum
+from dataclasses import dataclass
+
+from collect_node.schema.spec import TaskSpec
+from node.spec.streams import merge_stream_rules
+
+
+class Content(enum.StrEnum):
+    """What a destination holds, as one job sees it. The value describes it in a question."""
+
+    NOTHING = "no rows"
+    OWN_COPY = "an earlier copy of this source"
+    HISTORY = "rows that earlier runs have kept, and that the source may no longer have"
+    EDITED = "rows that somebody else has added or changed since the last copy"
+    OTHER_FILTER = "a copy of this source with another filter"
+    COMPLETE_COPY = "a complete copy of this source"
+    """Only a sample sees this."""
+    FOREIGN = "data that is no earlier copy of this source"
+
+    @property
+    def is_of_other_job(self) -> bool:
+        return self in (Content.OTHER_FILTER, Content.COMPLETE_COPY, Content.FOREIGN)
+
+
+class Decision(enum.Enum):
+    """The answer for one destination."""
+
+    GO_ON = enum.auto()
+    RELOAD = enum.auto()
+    """Read all rows, update them by key, and keep the others."""
+    ASK_MODE = enum.auto()
+    ASK_REFRESH = enum.auto()
+    ASK_DUPLICATES = enum.auto()
+    ASK_DELETES = enum.auto()
+    REFUSE = enum.auto()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Write:
+    """What a run is about to do to one destination.
+
+    Attributes:
+        mode: "replace", "append" or "upsert".
+        is_stated: The user has named this mode, or a key.
+        refreshes: The run starts over and drops all rows, in any mode.
+        lacks_cursor: The job is incremental, and has no cursor for this destination.
+        deletes: The upsert deletes rows, by `on_delete` or its filter, and would take the present ones for its own.
+        is_blocked: The destination cannot be written in this mode.
+
+    """
+
+    mode: str
+    is_stated: bool
+    content: Content
+    refreshes: bool = False
+    lacks_cursor: bool = False
+    deletes: bool = False
+    is_blocked: bool = False
+
+
+def decide_write(write: Write) -> Decision:
+    """Return the answer of the first rule that applies."""
+    drops_rows = write.refreshes or write.mode == "replace"
+    rules = (
+        (write.content is Content.NOTHING, Decision.GO_ON),
+        (write.is_blocked and not write.refreshes, Decision.REFUSE),
+        (write.mode == "replace" and write.is_stated, Decision.GO_ON),
+        (drops_rows and write.content is Content.OWN_COPY, Decision.GO_ON),
+        (write.refreshes, Decision.ASK_REFRESH),
+        (write.mode == "replace", Decision.ASK_MODE),
+        (write.mode == "append" and write.lacks_cursor, Decision.ASK_DUPLICATES),
+        (write.content.is_of_other_job and write.deletes, Decision.ASK_DELETES),
+        (write.content.is_of_other_job and not write.is_stated, Decision.ASK_MODE),
+        (write.lacks_cursor, Decision.RELOAD),
+    )
+    return next((decision for applies, decision in rules if applies), Decision.GO_ON)
+
+
+def describe_question(write: Write) -> str:
+    """Say what the job would do, to follow the word "would". Returns "" if there is nothing to ask."""
+    verb = {"replace": "replace", "append": "add to", "upsert": "update by key"}[write.mode]
+    effects = {
+        Decision.ASK_MODE: f"{verb} {write.content}",
+        Decision.ASK_REFRESH: f"start over and replace {write.content}",
+        Decision.ASK_DUPLICATES: "append all rows, and may store some twice: it has no cursor for those in the sink",
+        Decision.ASK_DELETES: f"delete the rows that it does not bring from {write.content}",
+    }
+    return effects.get(decide_write(write), "")
+
+
+def find_stated_mode(spec: TaskSpec, stream: str, index: int) -> str:
+    """Return the mode that the user has chosen for a stream in one sink; "" if it is implied."""
+    rule = merge_stream_rules(spec, stream)
+    if rule.mode in ("append", "replace", "upsert"):
+        return rule.mode
+    return str(spec.sink[index].get("mode") or ("upsert" if rule.key else ""))

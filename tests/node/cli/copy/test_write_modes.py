@@ -1,0 +1,83 @@
+"""A stated write mode is carried out without a question. Without one, the copy of another job stays as it is."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from collect_node import copy
+from tests.node.cli.copy.conftest import locate_state, read_error, read_result, read_tree
+from tests.node.cli.copy.test_losses import run_sql
+from tests.node.cli.copy.test_recurring import CURSOR, create_table, read_ids
+
+pytestmark = pytest.mark.slow
+APPEND = ("--write-mode", "append")
+REPLACE = ("--write-mode", "replace")
+
+
+def read_lines(pattern: str) -> list[str]:
+    return sorted(line for file in Path().glob(pattern) for line in file.read_text().splitlines()[1:])
+
+
+@pytest.mark.core
+def test_a_table_of_somebody_else_needs_a_mode() -> None:
+    create_table("copy.db", 1, 2)
+    Path("t.csv").write_text("id,at\n3,3\n")
+    before = read_tree()
+    message = read_error("t.csv", "copy.db", code=2)[1]
+    assert message.endswith("2 rows); to say what you mean, add --write-mode replace|append|upsert.")
+    assert read_tree() == before
+    copy("t.csv", "copy.db", write_mode="append")
+    assert read_ids() == [1, 2, 3]
+    read_result("t.csv", "copy.db", *REPLACE)
+    assert read_ids() == [3]
+
+
+@pytest.mark.parametrize("text", ["", "id,at\n", "id,at\n1,2,3\n"])
+def test_a_bad_input_replaces_nothing_and_leaves_no_right_to_do_so(text: str) -> None:
+    create_table("copy.db", 1, 2)
+    Path("t.csv").write_text(text)
+    read_result("t.csv", "copy.db", *REPLACE, code=1)
+    Path("t.csv").write_text("id,at\n3,3\n")
+    read_error("t.csv", "copy.db", code=2)
+    assert read_ids() == [1, 2]
+
+
+@pytest.mark.parametrize(("sink", "pattern"), [("lake/", "lake/t/*.csv"), ("t.csv", "t.csv")])
+def test_another_filter_deletes_nothing_unasked(sink: str, pattern: str) -> None:
+    create_table("shop.db", 1, 2)
+    arguments = ("shop.db", sink, "-t", "t", "--format", "csv", "--where")
+    read_result(*arguments, "id = 1")
+    read_result(*arguments, "id = 1", "--compute", "at = 7")
+    assert "another filter" in read_error(*arguments, "id = 2", code=2)[1]
+    assert read_lines(pattern) == ["1,7"]
+    read_result(*arguments, "id = 2", *REPLACE)
+    assert read_lines(pattern) == ["2,2"]
+
+
+def test_yes_does_not_turn_an_append_into_a_replacement() -> None:
+    create_table("shop.db", 1, 2)
+    arguments = ("shop.db", "lake/", "--format", "csv", *CURSOR, "--where")
+    read_result(*arguments, "id = 1")
+    assert "twice" in read_error(*arguments, "id = 2", code=2)[1]
+    read_result(*arguments, "id = 2", "--yes")
+    assert read_result(*arguments, "id = 2").warnings == []
+    assert read_lines("lake/t/*.csv") == ["1,1", "2,2"]
+
+
+def test_an_append_never_replaces_a_single_file() -> None:
+    create_table("shop.db", 1)
+    arguments = ("shop.db", "t.csv", "-t", "t", *APPEND)
+    read_result(*arguments)
+    shutil.rmtree(locate_state())
+    run_sql("shop.db", "UPDATE t SET id = 2")
+    read_result(*arguments)
+    assert read_lines("t.csv") == ["1,1", "2,1"]
+    Path("t.csv").write_text("id,at\n9,9\n")
+    assert "copy into a folder" in read_error(*arguments, "--yes", code=2)[1]
+    assert read_lines("t.csv") == ["9,9"]
+
+
+def test_a_part_cannot_replace_the_whole() -> None:
+    create_table("shop.db", 1)
+    assert "--full-refresh" in read_error("shop.db", "copy.db", *CURSOR, *REPLACE, code=2)[1]
