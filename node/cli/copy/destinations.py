@@ -43,7 +43,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
         return Content.NOTHING
     identity = sink.identity
     origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
-    is_only_taken_over = sink.content.history.generation < 0
+    is_only_taken_over = sink.content.history.run == "0"  # the run that was to replace the rows has failed
     if identity is None or identity.request not in origins or is_only_taken_over:
         return Content.NOTHING if sink.is_log else Content.FOREIGN
     is_sample = origins[identity.request].endswith(SAMPLE_SUFFIX)
