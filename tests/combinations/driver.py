@@ -34,6 +34,8 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         sink["on_delete"] = case.on_delete
     if case.route == "site":
         spec["sites"] = {}
+    if case.scope == "all-tables" and case.copies_in_groups:
+        spec["limits"] = {"timeout": "1h"}  # that takes shards; the scope "many-tables" tests the group
     return spec
 
 

@@ -10,7 +10,6 @@ from typing import Any
 
 from collect_node import ProblemError, Unconfirmed
 from collect_node.plugin import Record
-from node.execution.jobs.small_streams import MIN_STREAMS
 from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver, build_spec
 from tests.combinations.mesh import Mesh, poll
@@ -126,7 +125,7 @@ class History:
         self._sink = SinkTable(case, self._servers, folder)
         self._change_source(*(self._format_insert(qty) for qty in (1, 2, 3, *range(11, 20))))
         if case.scope == "many-tables":
-            copies = [f"CREATE TABLE other{number} AS SELECT * FROM {TABLE}" for number in range(MIN_STREAMS)]
+            copies = [f"CREATE TABLE other{number} AS SELECT * FROM {TABLE}" for number in range(5)]
             self._source.apply_change(copies, [])
         if has_neighbor(case):
             self._add_neighbor_row()

@@ -27,7 +27,6 @@ from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.small_runs import find_group_sink
-from node.execution.jobs.small_streams import MIN_STREAMS
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -189,7 +188,7 @@ class TaskInspector:
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
         sink_class = find_group_sink(self._plugins.facts)
-        if sink_class is None or self._call.count or len(streams) < MIN_STREAMS:
+        if sink_class is None or self._call.count or not all(stream.facts.stream_name for stream in streams):
             return {}
         self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
         async with contextlib.AsyncExitStack() as stack:

@@ -41,7 +41,7 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_runs import is_small_source, publish_plan
-from node.execution.jobs.small_streams import MIN_STREAMS, SmallStreamCopier, adopt_copied_stream
+from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
@@ -132,7 +132,11 @@ class RunPlanner:
                 plan = FixedPlan((), streams=(stream,))
             else:
                 plan = copied.get(stream.name) or await self._plan_stream(source, stream)
-            planned += plan.streams
+            (agreed,) = plan.streams
+            if not agreed.status:
+                agreed = replace(agreed, warnings=[*agreed.warnings, *self._warnings])
+                self._warnings = []
+            planned.append(agreed)
             shards += [replace(shard, key=make_shard_key(stream.name, shard.key)) for shard in plan.shards]
         shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
         if self._temporary and not shards:
@@ -141,7 +145,7 @@ class RunPlanner:
 
     async def _copy_small_streams(self, source: Source, chosen: Sequence[StreamPlan]) -> Mapping[str, FixedPlan]:
         """Copy the streams that need no shards, and return their plans. Raises PlanInterrupted."""
-        if not isinstance(source, ReadsSmallStreams) or len(chosen) < MIN_STREAMS:
+        if not isinstance(source, ReadsSmallStreams):
             return {}
         narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen]
         copier = SmallStreamCopier(narrowed, self._hints, self._fix_plan)
@@ -152,7 +156,7 @@ class RunPlanner:
         return copier.plans
 
     async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
-        if isinstance(source, ReadsSmallStreams) and len(names) >= MIN_STREAMS:
+        if isinstance(source, ReadsSmallStreams):
             with contextlib.suppress(Exception):  # each stream meets it again
                 spec = self._facts.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
@@ -225,10 +229,8 @@ class RunPlanner:
             return FixedPlan((), streams=(self._mark_stream_failed(stream, error),))
         self._temporary.clear()
         (agreed,) = plan.streams
-        warnings = [*agreed.warnings, *self._warnings]
-        self._warnings = []
         schema = "" if plan.schema is None else msgspec.json.encode(plan.schema).decode()
-        return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema, warnings=warnings),))
+        return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema),))
 
     def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
         """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""

@@ -50,8 +50,6 @@ from plugins.capabilities import (
 from plugins.reading.snapshots import explain_other_snapshot
 from state.facts import BoundNames, StreamProfile, Totals
 
-MIN_STREAMS = 5
-"""With fewer streams, sharing statements saves less than it takes to start the job."""
 CONCURRENT_STREAMS = 8
 """Streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
 GROUP_EVENT = "small tables copied so far"
@@ -146,7 +144,7 @@ class SmallStreamCopier:
     async def copy_streams(self, source: ReadsSmallStreams) -> None:
         """The streams that are not copied are planned as usual. Those that meet an error again report it."""
         chosen = {name: stream for name, stream in self._streams.items() if _may_copy_stream(stream.facts)}
-        if not chosen or len(self._streams) < MIN_STREAMS:
+        if not chosen:
             return
         first = next(iter(chosen.values()))
         log = functools.partial(first.process_host.log, task=first.facts.job.key.task)
