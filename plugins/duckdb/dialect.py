@@ -224,7 +224,7 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         rows = group_rows(await self._db.fetch_rows(statement))
         return {name: rows[index] for index, name in enumerate(names)}
 
-    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:  # noqa: ARG002 -- it is cheap here
         definitions = await self._read_catalogue_rows("tables", "sql", schema, names)
         referring = await self._read_catalogue_rows("constraints", "1", schema, names, key="referenced_table")
         triggers = await self._read_catalogue_rows("triggers", "1", schema, names)

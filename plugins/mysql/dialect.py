@@ -268,6 +268,22 @@ FROM information_schema.statistics WHERE table_schema {} ORDER BY seq_in_index""
 _JSON_COLUMNS = """
 SELECT table_name, constraint_name FROM information_schema.check_constraints
 WHERE constraint_schema {} AND level = 'Column' AND check_clause LIKE 'json_valid(%'"""
+_ORDINARY_TABLES = """
+SELECT table_name FROM information_schema.tables
+WHERE table_schema {} AND engine = 'InnoDB' AND table_type = 'BASE TABLE'"""
+_TABLES_WITH_RULES = (
+    """SELECT table_name FROM information_schema.columns WHERE table_schema {}
+    AND (extra <> '' OR column_default <> 'NULL' OR (column_default IS NOT NULL AND is_nullable = 'NO'))""",
+    "SELECT table_name FROM information_schema.referential_constraints WHERE constraint_schema {}",
+)
+"""MariaDB shows the lack of a default as the text NULL."""
+_TABLES_WITH_TRIGGERS = f"""
+SELECT event_object_table FROM information_schema.triggers
+WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE())"""
+_REFERENCED_TABLES = f"""
+SELECT referenced_table_name FROM information_schema.key_column_usage
+WHERE referenced_table_schema = coalesce({PLACEHOLDER}, DATABASE())"""
+"""For this, MariaDB opens the tables of all databases."""
 SNAPSHOT_ENGINES = ("innodb", "rocksdb")
 TABLE_CHANGED = 1412
 QUERY_KILLED = (1028, 1317)
@@ -622,6 +638,18 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             )
             for name, source, columns in zip(keyed, sources, described, strict=True)
         }
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:
+        if len(names) <= 1:  # it would spare no statement
+            return set()
+        rows = [*await self._db.fetch_rows(_TABLES_WITH_TRIGGERS, schema)]
+        for statement in _TABLES_WITH_RULES:
+            rows += await self._select_for_tables(statement, schema, names)
+        if incoming:
+            rows += await self._db.fetch_rows(_REFERENCED_TABLES, schema)
+        special = {name.lower() for (name,) in rows}
+        ordinary = await self._select_for_tables(_ORDINARY_TABLES, schema, names)
+        return {name for (name,) in ordinary if name in names and name.lower() not in special}
 
     async def _select_for_tables(self, statement: str, schema: str | None, names: Sequence[str]) -> Sequence[Row]:
         where = f"= coalesce({PLACEHOLDER}, DATABASE()) AND table_name IN ({', '.join(PLACEHOLDER * len(names))})"

@@ -525,7 +525,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         parts = (f'{table} AS t{n}, (SELECT 1 AS "{END_OF_TABLE}") AS s{n}' for n, (table, _) in enumerate(tables))
         return split_columns(await self.describe_columns(", ".join(parts)))
 
-    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:  # noqa: ARG002 -- it is cheap here
         sources = [self._db.quote_table(schema, name) for name in names]
         return {names[place - 1] for (place,) in await self._db.fetch_rows(_PLAIN_TABLES, sources)} if names else set()
 

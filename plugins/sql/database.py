@@ -620,10 +620,11 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
         return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
 
-    async def find_plain_tables(self, schema: str | None, names: Sequence[str]) -> set[str]:  # noqa: ARG002 -- for others
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:  # noqa: ARG002 -- for others
         """Find ordinary tables without a foreign key in either direction, a trigger, a default or a generated column.
 
-        That spares the statements which look for these in each table. It may leave out any.
+        That spares the statements which look for these in each table. It may leave out any. Without `incoming`, it
+        need not look for the foreign keys of other tables.
         """
         return set()
 

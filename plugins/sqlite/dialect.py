@@ -105,6 +105,15 @@ SELECT fk.id, NULL, {{other}}.name, fk."from",
 FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS fk, sqlite_master AS parent
 WHERE child.type = 'table' AND child.name NOT GLOB '_collect_*'
   AND parent.type = 'table' AND parent.name = fk."table" COLLATE NOCASE AND {{own}}.name = {PLACEHOLDER}"""
+_PLAIN_TABLES = """
+WITH tables AS (SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE TABLE%')
+SELECT name FROM tables WHERE name IN ({})
+  AND NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(tables.name) WHERE dflt_value IS NOT NULL OR hidden)
+  AND NOT EXISTS (SELECT 1 FROM pragma_foreign_key_list(tables.name))
+  AND name COLLATE NOCASE NOT IN (
+    SELECT tbl_name FROM sqlite_master WHERE type = 'trigger'
+    UNION ALL SELECT fk."table" FROM tables AS child, pragma_foreign_key_list(child.name) AS fk)"""
+"""A key that is the rowid does not count as a default, because it gets its number for NULL too."""
 
 _COLLATIONS = {"BINARY", "NOCASE", "RTRIM"}
 """The built-in collations. Others, such as Android's LOCALIZED, exist only in the program that wrote the file."""
@@ -383,6 +392,10 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
         ]
         triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
         return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
+
+    async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:
+        statement = _PLAIN_TABLES.format(", ".join(PLACEHOLDER * len(names)))
+        return {name for (name,) in await self._db.fetch_rows(statement, *names)} if len(names) > 1 else set()
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("parent", "child") if incoming else ("child", "parent")

@@ -118,7 +118,8 @@ def may_commit_at_once(facts: JobFacts) -> bool:
         return False
     source = facts.registry.get_source(facts.source)
     is_repeatable = source.replayable and not (source.acknowledges or facts.captures_changes)
-    return is_repeatable and not (deletes_rows(facts.spec.sink[0]) or has_placeholder(facts.spec.sink[0]))
+    needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
+    return is_repeatable and not (needs_key_table or has_placeholder(facts.spec.sink[0]))
 
 
 def may_run_in_plan(facts: JobFacts) -> bool:

@@ -25,6 +25,7 @@ from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, Reco
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.runs import Publication, decide_publication
+from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.sql.connection import name_target
 from plugins.sql.database import EVERY_ROW, Database, TableSchema, WriteRules
@@ -35,8 +36,9 @@ from plugins.sql.writing.schema_manager import SchemaManager, index_columns
 from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import COUNTS, IDENTITIES, TABLES, StateTables
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
+from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
-from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite
+from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite, name_key_table
 
 
 class WriteKind(enum.Enum):
@@ -54,7 +56,7 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
     publication = decide_publication(run, state.published)
     is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
     is_taken = state.has_other_writer and not run.key
-    if not is_next or is_taken or (name, TableClaim.SWEPT) in state.claims:
+    if not is_next or is_taken or not _continues_deletes(commit, state):
         return None
     if not commit.accepts_history(state.history, rows < (state.min_rows or 0)):
         return None
@@ -66,6 +68,19 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
     is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
     is_own = is_published and {*columns} <= state.claims.get((name, TableClaim.WROTE), set())
     return WriteKind.REPLACE if (is_own or not rows) and not state.is_shared(name) else None
+
+
+def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
+    """Check that `on_delete` is as in the last run. A run that begins or ends it has more to do; see `SqlPublisher`."""
+    swept = state.claims.get((commit.plugin.options.table, TableClaim.SWEPT), set())
+    if (on_delete := _get_on_delete(commit)) == "keep":
+        return not swept
+    is_continued = state.published is not None and state.history.generation == commit.run.generation
+    return is_continued and not state.has_other_writer and (swept == {on_delete} or not (swept or commit.run.replaces))
+
+
+def _get_on_delete(commit: RunCommit) -> OnDelete:
+    return choose_on_delete(commit.plugin.options.on_delete, changes=False)
 
 
 def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
@@ -99,14 +114,25 @@ class _KnownTable(SchemaManager):
     """One table, which the group has described and locked. `columns`, `key`: what the writer would create."""
 
     table: TableSchema | None = None
+    key_table: TableSchema | None = None
+    """See `name_key_table`."""
     is_plain = True
     columns: Sequence[Field] = ()
     key: Sequence[str] = ()
 
-    async def describe_table(self, name: str) -> TableSchema | None:  # noqa: ARG002 -- the parent's
-        return self.table
+    async def describe_table(self, name: str) -> TableSchema | None:
+        return self.table if name == self.context.options.table else self.key_table
 
     track_table = describe_table
+
+    async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
+        columns = await self.describe_columns(keyed_table)
+        wanted = {field: columns[field].value_type for field in map(self._db.fold_case, key)}
+        stored = await self.describe_columns(name)
+        if not stored.pop(extra, None) or any(
+            field not in stored or (self._db.typed and stored[field].value_type != wanted[field]) for field in wanted
+        ):
+            raise Permanent(f"table {name}: would have to be changed", code="column")
 
     async def read_write_rules(self, name: str) -> WriteRules:
         return WriteRules() if self.is_plain else await super().read_write_rules(name)
@@ -152,8 +178,9 @@ class _Load:
             staged=False,
             replaces=commit.shard.replaces or kind is WriteKind.REPLACE,
             table_per_stream=False,
-            on_delete="keep",
+            on_delete=_get_on_delete(commit),
         )
+        self.sweeps = self.writer.on_delete != "keep" and commit.run.replaces and commit.run.complete
 
     async def prepare_writes(self) -> None:
         """Convert the rows, or find the columns of a missing table. Raises an error if a row does not fit."""
@@ -217,8 +244,6 @@ class GroupCommit:
         states = await StoredTargets(db, self.place).read_targets(targets, locks=True)
         staging = [table for state in states.values() for table in state.staging]
         tables = await db.catalog.describe_tables(self.schema, names + staging)
-        unknown = [name for name in tables if name not in self._created]
-        special = {*unknown} - await db.catalog.find_plain_tables(self.schema, unknown)
         counted = {key[1] for key, state in states.items() if not _is_joining(targets[key], state)}
         self._rows = Counter(await count_rows(db, self.schema, sorted(counted & tables.keys())))
         loads: dict[Hashable, _Load] = {}
@@ -236,10 +261,25 @@ class GroupCommit:
             elif kind and tables.keys().isdisjoint(state.staging) and not (table and table.user_rows):
                 loads[shape] = load = _Load(self, commit, state, kind)
                 load.schemas.table = table
-                load.schemas.is_plain = name not in special
                 if not (table and state.has_other_writer):
                     occupied.add(name)
+        await self._describe_rules([load for load in loads.values() if load.schemas.table])
         return [*loads.values()], later
+
+    async def _describe_rules(self, loads: Sequence[_Load]) -> None:
+        """Find out which of these existing tables are plain, and describe their key tables."""
+        catalog = self.db.catalog
+        unknown = sorted({load.name for load in loads} - self._created)
+        replaces = any(load.kind is WriteKind.REPLACE for load in loads)
+        special = {*unknown} - await catalog.find_plain_tables(self.schema, unknown, incoming=replaces)
+        for load in loads:
+            load.schemas.is_plain = load.name not in special
+        keyed = {
+            name_key_table(load.writer.ownership, load.name): load for load in loads if load.writer.on_delete != "keep"
+        }
+        if keyed:
+            for name, table in (await catalog.describe_tables(self.schema, [*keyed])).items():
+                keyed[name].schemas.key_table = table
 
     async def _prepare_load(self, load: _Load) -> bool:
         """Return False if its rows or its table need the steps of a large run."""
@@ -331,6 +371,10 @@ class GroupCommit:
                     await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}")
                 if refusals := await load.writer.write(load.writes, search=False):
                     raise refusals[0].error
+        for load in reversed(loads):  # children before their parents
+            if load.sweeps:
+                transfer = RowTransfer(db, load.schemas, load.writer.ownership)
+                await transfer.sweep_missing_rows([load.name], load.commits[0].run, load.writer.on_delete)
         for name, load in {load.name: load for load in loads if not load.schemas.is_plain}.items():
             await advance_sequences(db, load.schemas, name)
         return loads
@@ -338,7 +382,7 @@ class GroupCommit:
     async def _write_state(self, loads: Sequence[_Load]) -> None:
         targets = StoredTargets(self.db, self.place)
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]
-        changed = {load.name for load in own if load.writes or load.kind is WriteKind.REPLACE}
+        changed = {load.name for load in own if load.writes or load.sweeps or load.kind is WriteKind.REPLACE}
         rows = {**self._rows, **await count_rows(self.db, self.schema, sorted(changed))}
         digested = {
             load.name: columns

@@ -28,7 +28,7 @@ async def find_references(db: Database, schemas: SchemaManager, names: Sequence[
     references = {name: References(place=schemas.quote_table(name), short_name=strip_schema(name)) for name in names}
     for group in split_tables(names):
         async with db.combine_statements():
-            plain = await db.catalog.find_plain_tables(schemas.schema, group)
+            plain = await db.catalog.find_plain_tables(schemas.schema, group, incoming=False)
             for name in await db.catalog.describe_tables(schemas.schema, sorted({*group} - plain)):
                 references[name] = await _read_references(db, schemas, name)
     return references

@@ -27,12 +27,15 @@ MAX_STATEMENTS = {
     "first": 7.8,
     "nightly": 6.3,
     "prepared": 7.4,
+    "on_delete": 11.8,
+    "three tables": 65,
     "parquet": 4,
     "migration": 82,
 }
 """For each table, including its share of the statements of the whole command."""
 MAX_MYSQL_STATEMENTS = 4.4
 """The same for a source in MySQL alone."""
+MAX_MYSQL_SINK_STATEMENTS = 4.9
 NAMES = [f"t{number}" for number in range(40)]
 TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, version int);" for name in NAMES)
 ROWS = "".join(f"INSERT INTO {name} SELECT n, n FROM generate_series(1, 9) n;" for name in NAMES)
@@ -49,13 +52,13 @@ def server() -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def bound_statements(server: str, route: str) -> Iterator[None]:
+def bound_statements(server: str, route: str, tables: int = len(NAMES)) -> Iterator[None]:
     url = f"{server}/postgres"
     run_psql(url, "SELECT pg_stat_statements_reset()")
     yield
     (total,) = run_psql(url, f"SELECT sum(calls) {COUNTED}")
     frequent = run_psql(url, f"SELECT calls, left(query, 100) {COUNTED} ORDER BY 1 DESC LIMIT 12")
-    assert 1 <= int(total) / len(NAMES) <= MAX_STATEMENTS[route], "\n".join(frequent)
+    assert 1 <= int(total) / tables <= MAX_STATEMENTS[route], "\n".join(frequent)
 
 
 def read_rows(url: str) -> list[str]:
@@ -78,6 +81,24 @@ def test_a_copy_into_a_database(server: str, routes: list[str], flags: list[str]
         run_psql(shop, "".join(f"UPDATE {name} SET version = version + 100 WHERE id < 4;" for name in NAMES[::10]))
 
 
+def test_three_tables(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server)
+    with bound_statements(server, "three tables", 3):
+        assert read_result(shop, copy, "-t", "t0", "-t", "t1", "-t", "t2", "--incremental", "version").rows == 3 * 9
+
+
+def test_an_upsert_that_deletes(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server)
+    arguments = (shop, copy, "--set", "sink.mode=upsert", "--set", "sink.on_delete=delete")
+    read_result(*arguments)
+    run_psql(shop, "".join(f"DELETE FROM {name} WHERE id < {number};" for number, name in enumerate(NAMES[::3])))
+    with bound_statements(server, "on_delete"):
+        assert read_result(*arguments).warnings == []
+    assert read_rows(copy) == read_rows(shop)
+
+
 @pytest.mark.core
 def test_a_copy_to_parquet(server: str) -> None:
     shop = create_database(server, TABLES + ROWS)
@@ -94,6 +115,19 @@ def test_a_migration_into_prepared_tables(server: str) -> None:
     with bound_statements(server, "migration"):
         subprocess.run([COMMAND[0], "migrate", shop, copy, "--yes"], input="", text=True, check=True)
     assert read_rows(copy) == read_rows(shop)
+
+
+def test_a_repeated_copy_into_mysql(server: str, tmp_path: Path) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    with run_mariadb(tmp_path) as url, connect_session(copy := ScratchDatabase(url).url) as session:
+        read_result(shop, copy)
+        run_psql(shop, "DELETE FROM t0 WHERE id = 1")
+        [(_, before)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")
+        read_result(shop, copy)
+        [(_, after)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")
+        query = "SELECT concat(id, '|', version) FROM {} ORDER BY id"
+        assert [row for name in NAMES for (row,) in session.run(query.format(name))] == read_rows(shop)
+    assert (int(after) - int(before)) / len(NAMES) <= MAX_MYSQL_SINK_STATEMENTS
 
 
 def test_new_rows_of_mysql(tmp_path: Path) -> None:

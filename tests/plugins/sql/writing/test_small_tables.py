@@ -195,13 +195,13 @@ async def test_prepared_tables_with_foreign_keys_are_one_group(route: Route) -> 
     assert route.read_sink() == [*before[:3], *route.read_source(TABLES[3:])]
 
 
-@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("sink", ["sqlite", pytest.param("mariadb", marks=pytest.mark.slow)], indirect=True)
 async def test_a_group_leaves_triggers_and_referring_rows_to_the_shards(route: Route) -> None:
     for name in TABLES:
         route.fill_table(name, 1)
     await route.plan_run("1-run")
-    route.sink.run("CREATE TRIGGER copies AFTER INSERT ON t0 BEGIN UPDATE t2 SET n = 0; END")
-    route.sink.run("CREATE TABLE mine (id REFERENCES t1 (id) ON DELETE CASCADE)")
+    route.sink.run("CREATE TRIGGER copies AFTER INSERT ON t0 FOR EACH ROW BEGIN UPDATE t2 SET n = 0; END")
+    route.sink.run("CREATE TABLE mine (id bigint, FOREIGN KEY (id) REFERENCES t1 (id) ON DELETE CASCADE)")
     route.sink.run("INSERT INTO mine VALUES (0)")
     assert [*count_copied(await route.plan_run("2-run"))] == TABLES[3:]
     assert len(route.sink.run("SELECT * FROM mine")) == 1

@@ -1,0 +1,78 @@
+"""Groups of small tables over several runs, with deleted rows and with kills. A plain SELECT is the judge."""
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.node.cli.copy.conftest import COMMAND, read_result
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import Session, connect_session, name_state_table, open_session
+from tests.plugins.sql.writing.test_small_tables import sink
+from tests.waiting import block_until
+
+__all__ = ["sink"]
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
+def test_a_group_deletes_the_rows_that_have_left_the_source(
+    request: pytest.FixtureRequest, sink: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_delete: str
+) -> None:
+    """DuckDB cannot delete a child and its parent in one transaction, so it gets no foreign key."""
+    monkeypatch.chdir(tmp_path)
+    names = ("parent", "child", "emptied", "late")
+    key = "" if sink.url.startswith("duckdb") else ", FOREIGN KEY (id) REFERENCES parent (id)"
+    sink.run("CREATE TABLE parent (id bigint PRIMARY KEY, n bigint)")
+    sink.run(f"CREATE TABLE child (id bigint PRIMARY KEY, n bigint{key})")
+    arguments = ("work/source.db", sink.url, "--write-mode", "upsert", "--set", f"sink.on_delete={on_delete}")
+    live = "_deleted_at IS NULL" if on_delete == "soft_delete" else "1 = 1"
+    grouped = f"SELECT target FROM {name_state_table(sink.url, 'positions')} WHERE shard = 'all'"
+    with open_session(request, "sqlite", tmp_path / "work") as shop:
+        for name in names:
+            shop.run(f"CREATE TABLE {name} (id INTEGER PRIMARY KEY, n BIGINT)")
+        for run, ids in enumerate([(1, 2, 3), (2, 3, 4), (1, 3)]):
+            for name in names:
+                shop.run(f"DELETE FROM {name}")
+                if (name, run) not in (("late", 0), ("emptied", 1)):
+                    shop.run(f"INSERT INTO {name} VALUES {', '.join(f'({row}, {run})' for row in ids)}")
+            assert read_result(*arguments).warnings == []
+            for name in names:
+                rows = sink.run(f"SELECT id, n FROM {name} WHERE {live} ORDER BY id")
+                assert [*map(tuple, rows)] == shop.run(f"SELECT * FROM {name} ORDER BY id")
+            assert len(sink.run(grouped)) == (0, 3, 4)[run]  # the first rows of a table create its key table
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [(), ("--incremental", "id")],
+    ids=["replace", "upsert"],
+)
+def test_a_kill_in_the_second_group_neither_loses_nor_repeats_a_row(postgresql: str, flags: tuple[str, ...]) -> None:
+    """A lock on the last table holds that group in its transaction, after it has written the other tables."""
+    names = [f"t{number:02}" for number in range(55)]
+    tables = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1);" for name in names)
+    rows = "".join(f"TABLE {name} ORDER BY id;" for name in names)
+    waiting = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    shop = create_database(postgresql, tables)
+    copy = create_database(postgresql)
+    read_result(shop, copy, *flags)
+    run_psql(shop, "".join(f"INSERT INTO {name} VALUES (2);" for name in names))
+    with connect_session(copy) as session:
+        session.run("BEGIN")
+        session.run(f"LOCK {names[-1]} IN SHARE MODE")
+        with subprocess.Popen([*COMMAND, shop, copy, *flags], stdin=subprocess.DEVNULL, start_new_session=True) as call:
+            try:
+                block_until(lambda: run_psql(copy, waiting))
+            finally:
+                os.killpg(call.pid, signal.SIGKILL)
+    assert run_psql(copy, rows) == ["1", "2"] * 50 + ["1"] * 5
+
+    read_result(shop, copy, *flags)
+    assert run_psql(copy, rows) == run_psql(shop, rows)
+    run_psql(shop, "".join(f"INSERT INTO {name} VALUES (3);" for name in names))
+    assert read_result(shop, copy, *flags).warnings == []
+    assert run_psql(copy, rows) == run_psql(shop, rows)
