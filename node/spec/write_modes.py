@@ -6,7 +6,10 @@ Invariant: a confirmation is no input. It lets a job go on in the mode of its op
 """
 
 import enum
+import hashlib
 from dataclasses import dataclass
+
+import msgspec
 
 from collect_node.schema.spec import TaskSpec
 from node.spec.streams import merge_stream_rules
@@ -101,3 +104,10 @@ def find_stated_mode(spec: TaskSpec, stream: str, index: int) -> str:
     if rule.mode in ("append", "replace", "upsert"):
         return rule.mode
     return str(spec.sink[index].get("mode") or ("upsert" if rule.key else ""))
+
+
+def hash_filter(spec: TaskSpec) -> str:
+    """Return a digest of the conditions that choose the rows of a task; "" if it has none."""
+    conditions = [spec.source.get("filter"), *(table.get("where") for table in spec.transform)]
+    encoded = msgspec.json.encode([*filter(None, conditions)], order="deterministic")
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest() if any(conditions) else ""

@@ -381,12 +381,12 @@ class History:
         self._add_transform()
 
     def _add_transform(self) -> None:
-        """This edit makes the task start over."""
+        """This edit makes the task read all rows again."""
         edition = next(self._serials)
         step = {"plugin": "fields", "set": {"edition": edition}}
         self._task.edit(transform=[*self._task.spec["transform"], step], limits={})
         self._model.constants["edition"] = edition
-        self._model.start_over()
+        self._model.edit_transforms()
         self._run()
 
     def edit_running_task(self) -> None:

@@ -130,6 +130,14 @@ class Model:
         is_chosen = f"json_extract(row, '$.price') = {price}"
         self.db.execute(f"UPDATE copy SET row = json_set(row, '$.price', -1) WHERE {is_chosen}")
 
+    def edit_transforms(self) -> None:
+        """A stated upsert keeps its rows, unless it hides columns or must equal its source."""
+        case = self._case
+        keeps_rows = case.has_key and (case.has_cursor or case.on_delete != "delete")
+        if not keeps_rows or case.follows_log or case.route == "site" or self._transform.hides:
+            self.start_over()
+        self.cursor = 0
+
     def start_over(self) -> None:
         """Empty the sink. An upsert into MongoDB only writes the rows again, as its documentation says."""
         case = self._case

@@ -39,6 +39,7 @@ __all__ = ["module_node"]
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
 EDIT: dict[str, Any] = {"transform": [{"plugin": "fields", "set": {"note": "edited"}}]}
+MASK: dict[str, Any] = {"transform": [{"plugin": "fields", "mask": {"v": "redact"}}]}
 
 
 class Shop:
@@ -146,8 +147,8 @@ def test_no_route_drops_kept_rows_unasked(shop: Shop, more: dict[str, Any]) -> N
     attempts: list[Callable[[], object]] = [
         lambda: client.start_run(shop.name, full_refresh=True),
         lambda: client.control_tasks("run", {"full_refresh": True}, name=shop.name),
-        lambda: client.replace_task(shop.name, spec | EDIT),
-        lambda: client.apply(spec | EDIT),
+        lambda: client.replace_task(shop.name, spec | MASK),
+        lambda: client.apply(spec | MASK),
     ]
     if more:
         attempts += [lambda: client.reset_state(shop.name), lambda: client.submit(spec, force=True)]
@@ -267,7 +268,7 @@ def test_another_source_replaces_no_copy_unasked(
         Shop(node, f"other{shop.name}").change("DELETE FROM a WHERE id > 1")
         source = {"path": f"other{shop.name}.db"}
     moved = spec | {"source": {name: value for name, value in (spec["source"] | source).items() if value}}
-    with pytest.raises(Unconfirmed, match=rf"would read another source.*copied from .*{shop.name}\.db"):
+    with pytest.raises(Unconfirmed, match=rf"would read another source than .*{shop.name}\.db"):
         client.apply(moved)
     if "path" in source:
         with pytest.raises(Unconfirmed, match="another source"):
@@ -279,6 +280,51 @@ def test_another_source_replaces_no_copy_unasked(
     assert len(shop.read_copy()) == 3
     client.wait(client.submit(moved, yes=True))
     assert shop.read_copy() == [(1, "old")]
+
+
+@pytest.mark.parametrize(
+    ("sink", "more", "question", "ids"),
+    [
+        ({"key": ["id"]}, INCREMENTAL, "", [0, 1, 2, 3]),
+        ({"several": True}, INCREMENTAL, "update by key", [0, 1, 2, 3]),
+        ({"mode": "append"}, {}, "", [0, 1, 2, 3]),
+        ({"mode": "append", "several": True}, INCREMENTAL, "twice", [0, 1, 2, 3]),
+        ({"mode": "replace"}, {}, "", [0]),
+    ],
+    ids=["upsert", "implied", "append", "cursor", "replace"],
+)
+def test_another_source_is_written_in_the_same_mode(
+    shop: Shop, node: RunningNode, sink: dict[str, Any], more: dict[str, Any], question: str, ids: list[int]
+) -> None:
+    spec = shop.build_spec(**sink) | more
+    shop.client.run(spec)
+    other = Shop(node, f"other{shop.name}")
+    other.change("DELETE FROM a")
+    other.change("INSERT INTO a VALUES (0, 'other')")
+    moved = spec | {"source": spec["source"] | {"path": f"{other.name}.db"}}
+    plan = shop.client.plan_edit(shop.name, moved)
+    assert [question in loss.effect for loss in plan.losses] == [True] * bool(question)
+    assert plan.starts_over is (ids == [0])
+    shop.client.run(moved, yes=bool(question))
+    assert [row[0] for row in shop.read_copy()] == ids
+
+
+def test_a_stated_upsert_keeps_its_rows_through_an_edit_and_a_deletion(shop: Shop) -> None:
+    spec = shop.build_spec(key=["id"]) | INCREMENTAL
+    shop.copy_and_purge(spec)
+    shop.client.run(spec | EDIT)
+    shop.client.delete_task(shop.name)
+    shop.change("INSERT INTO a VALUES (0, 'late')")
+    shop.client.run(spec)
+    assert shop.read_copy() == [(0, "late"), (1, "old"), (2, "new"), (3, "old")]
+
+
+@pytest.mark.parametrize(("sink", "more"), [({}, {}), ({"key": ["id"]}, INCREMENTAL)], ids=["full", "upsert"])
+def test_another_filter_deletes_no_rows_unasked(shop: Shop, sink: dict[str, Any], more: dict[str, Any]) -> None:
+    spec = shop.build_spec(**sink) | more
+    shop.client.run(spec)
+    with pytest.raises(Unconfirmed, match="another filter"):
+        shop.client.apply(spec | {"transform": [{"plugin": "fields", "where": "id = 1"}]})
 
 
 def test_a_connection_that_leads_elsewhere_replaces_no_copy_unasked(shop: Shop, node: RunningNode) -> None:

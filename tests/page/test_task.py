@@ -166,7 +166,7 @@ async def test_one_stream_is_reloaded(shop: Shop) -> None:
     await shop.tab.visit("#/tasks/shop/streams")
     await shop.press("Reload", 'tr[data-key="customers"]')
     await shop.press("Reload customers", "dialog")
-    await shop.tab.page.locator("dialog").get_by_text("would start over and replace its copy").wait_for()
+    await shop.tab.page.locator("dialog").get_by_text("would start over and replace rows").wait_for()
     await shop.press("Continue", "dialog")
     await shop.wait_until_equal("SELECT * FROM customers ORDER BY id")
     await shop.wait_until_idle("shop")

@@ -57,13 +57,12 @@ from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
-from node.execution.pipeline.sink_check import hash_filter
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
-from node.spec.write_modes import Content, Decision
+from node.spec.write_modes import Content, Decision, hash_filter
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
 from plugins.concurrency import wait_for_event

@@ -20,10 +20,17 @@ from node.cli.failures import UsageError
 from node.core.protocol.jobs import PRIVATE_MESH_ID
 from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
-from node.execution.pipeline.sink_check import hash_filter
 from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.streams import bind_transform, list_all_transforms
-from node.spec.write_modes import Content, Decision, Write, decide_write, describe_question, find_stated_mode
+from node.spec.write_modes import (
+    Content,
+    Decision,
+    Write,
+    decide_write,
+    describe_question,
+    find_stated_mode,
+    hash_filter,
+)
 from plugins.registry import Registry
 from plugins.traits import get_traits
 

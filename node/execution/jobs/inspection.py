@@ -32,12 +32,12 @@ from node.execution.pipeline.sink_check import (
     decode_identity,
     get_fingerprint,
     has_added_rows,
-    hash_filter,
     hash_transforms,
     is_copy_edited,
 )
 from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
+from node.spec.write_modes import hash_filter
 from plugins.capabilities import require_capability
 from plugins.files.stores.inputs import NoMatchingFile
 from state.facts import StreamPlan

@@ -42,6 +42,7 @@ from node.execution.pipeline.mask_keys import (
     warn_of_earlier_keys,
 )
 from node.spec.streams import has_several_streams
+from node.spec.write_modes import hash_filter
 from plugins.capabilities import require_capability
 from state.facts import FIRST_RUN, Millis
 
@@ -366,13 +367,6 @@ def hash_transforms(spec: TaskSpec) -> str:
         return ""
     encoded = msgspec.json.encode([spec.transform, of_streams], order="deterministic")
     return hashlib.blake2b(encoded, digest_size=8).hexdigest()
-
-
-def hash_filter(spec: TaskSpec) -> str:
-    """Return a digest of the conditions that choose the rows of a task; "" if it has none."""
-    conditions = [spec.source.get("filter"), *(table.get("where") for table in spec.transform)]
-    encoded = msgspec.json.encode([*filter(None, conditions)], order="deterministic")
-    return hashlib.blake2b(encoded, digest_size=8).hexdigest() if any(conditions) else ""
 
 
 def needs_fingerprint(facts: JobFacts, index: int) -> bool:

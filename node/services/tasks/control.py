@@ -57,7 +57,7 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
-from node.services.tasks.losses import CopyInspections, ReplacedCopies, TaskLosses
+from node.services.tasks.losses import CopyInspections, ReplacedCopies, TaskLosses, should_keep_rows
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
@@ -116,8 +116,8 @@ HISTORY_WARNING = (
     "then all rows, and its earlier records stay as they are, even if a transform now masks a field"
 )
 RELOAD_WARNING = (
-    "the next run reads all rows again and updates them by key; rows that it does not read stay as they are, even if "
-    "a transform now masks or drops a field"
+    "the next run reads all rows again and updates them by key, or appends them; rows that it does not read stay as "
+    "they are, even if a transform now masks or drops a field"
 )
 OTHER_IDENTITY = "a task keeps its name and tenant; submit another task instead"
 MAX_CURSOR_BYTES = 256 << 10
@@ -581,7 +581,11 @@ class TaskChanger:
         if options.confirmed:
             return
         losses = TaskLosses(reader, self._registry)
-        listed = losses.list_losses(commands, sites) if discarded is None else losses.list_letter_losses(len(discarded))
+        listed = (
+            losses.list_losses(commands, sites, is_reload=options.reload)
+            if discarded is None
+            else losses.list_letter_losses(len(discarded))
+        )
         require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
 
     def _list_edit_warnings(
@@ -714,6 +718,8 @@ def _keeps_history(spec: TaskSpec, registry: Registry) -> bool:
 
 def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> str:
     """Say which part of an edit makes the task start over, and what happens to the sinks."""
+    if should_keep_rows(before, after, registry):
+        return RELOAD_WARNING
     old = extract_spec_identity(before, registry)
     new = extract_spec_identity(after, registry)
     changed = " and ".join(part for part in old if old[part] != new[part])
@@ -971,8 +977,10 @@ def _replace_spec(
     starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     edit = ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
-    if options.reload and (starts_over or list_stream_warnings(before, spec, registry)):
+    reloads = options.reload and (starts_over or list_stream_warnings(before, spec, registry))
+    if reloads:
         _require_reloadable(reader, spec, registry)
+    if reloads or (starts_over and should_keep_rows(before, spec, registry)):
         edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
     if not (spec.name or hides_values(before)) and hides_values(spec):
         edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.batch))

@@ -88,7 +88,7 @@ class TaskEdits:
             changes=changes,
             effects=effects if changes else [],
             warnings=list_leftover_warnings(before, after, self._registry) if has_run else [],
-            starts_over=bool(reloads) and not reload,
+            starts_over=bool(reloads) and RELOAD_WARNING not in effects,
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:

@@ -4,8 +4,8 @@ The decision looks at the commands that an action writes, and not at the action.
 a repeated submit are treated alike: each makes streams start over, and the next run then replaces their copies.
 
 Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror that
-follows deletes do. All other copies keep rows that the source may no longer have. And no copy
-can be made again from another source, so an edit that points the task elsewhere counts as a loss for all of them.
+follows deletes do. All other copies keep rows that the source may no longer have. This module finds
+these facts, and `decide_write` judges them, as it does for `collect copy`.
 
 A plain copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
 before a change that starts the copy over.
@@ -14,7 +14,7 @@ before a change that starts the copy over.
 import asyncio
 import functools
 import uuid
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
@@ -43,9 +43,12 @@ from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.streams import describe_streams
 from node.spec import streams
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, deletes_rows
 from node.spec.endpoints import describe_endpoint
+from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
+from node.spec.write_modes import Content, Write, describe_question, find_stated_mode, hash_filter
+from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.tables.names import list_matching_patterns
 from state import merge
@@ -160,8 +163,10 @@ class TaskLosses:
         self._source = registry.find_source(self._spec.source["plugin"]) or Source
         self._name = reader.group.name or str(reader.id)
 
-    def list_losses(self, commands: Sequence[Command], sites: Sequence[Site] = ()) -> list[Loss]:
-        """List what the commands would destroy. `sites`: those that run the task now."""
+    def list_losses(
+        self, commands: Sequence[Command], sites: Sequence[Site] = (), *, is_reload: bool = False
+    ) -> list[Loss]:
+        """List what the commands would destroy. `sites`: those that run the task now. `is_reload`: by --reload."""
         if any(isinstance(command, Delete) for command in commands):
             return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
         if replays := [command for command in commands if isinstance(command, ReplayLetters)]:
@@ -170,31 +175,8 @@ class TaskLosses:
             return self._list_overwrites(self._list_site_streams(["*"]), None)
         after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
-        copy_losses = [*self._list_copy_losses(commands, after)]
-        source_losses = self._list_source_losses(after, {table for loss in copy_losses for table in loss.tables})
-        return [*source_losses, *copy_losses, *list_backlog_losses(leaving, {str(self._reader.id)})]
-
-    def _list_source_losses(self, after: TaskSpec, named: set[str]) -> list[Loss]:
-        """Describe the copies that `after` would fill from another source. `named`: those of the other losses."""
-        if after.source == self._spec.source or not self._list_replaceable_sinks(self._spec):
-            return []
-        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(["*"])
-        replaced = [
-            stream
-            for stream in known
-            if self._has_written(stream)
-            and not self._is_history(stream)
-            and _is_selected(stream.name, after, self._source)
-            and fills_from_other_source(self._spec, after, stream.name, self._registry)
-        ]
-        tables = tuple(table for table in self._name_tables(replaced, self._spec) if table not in named)
-        if not tables:
-            return []
-        effect = (
-            f"{self._name} would read another source, and replace the rows that it has copied from "
-            f"{_name_endpoint(self._spec.source)}"
-        )
-        return [Loss(effect=effect, tables=tables, alternative="to keep them, also choose another table or folder")]
+        copy_losses = self._list_copy_losses(commands, after, is_reload=is_reload)
+        return [*copy_losses, *list_backlog_losses(leaving, {str(self._reader.id)})]
 
     def _is_history(self, stream: StreamDetail) -> bool:
         """Check whether every sink gets the changes of the stream as a history, which is never replaced."""
@@ -220,7 +202,7 @@ class TaskLosses:
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
-        if after.sites is not None or not has_tables:
+        if after.sites is not None or not has_tables or all(table.get("mode") == "replace" for table in after.sink):
             return None
         identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
         has_same_sink = identities[0] == identities[1]
@@ -326,13 +308,8 @@ class TaskLosses:
 
     def explain_reload_obstacle(self, after: TaskSpec) -> str:
         """Say why the task cannot read all rows again and update them by key, with the spec `after`. "" if it can."""
-        before = self._spec
-        if before.sites is not None or self._source.captures_changes or before.mode == "range":
-            return "a task with sites, a range or change data capture cannot do that"
-        if not self._source.replayable:
-            return "its source gives each record only once"
-        if _extract_layout(before, self._registry) != _extract_layout(after, self._registry):
-            return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
+        if obstacle := _explain_layout_obstacle(self._spec, after, self._registry):
+            return obstacle
         for stream in self._list_streams():
             if "append" in self._list_write_modes(stream) and not self._was_always_skipped(stream):
                 return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
@@ -349,30 +326,70 @@ class TaskLosses:
             return "the sink appends, so its rows would be stored twice"
         return ""
 
-    def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec) -> Iterator[Loss]:
+    def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec, *, is_reload: bool) -> list[Loss]:
         patterns = self._list_restarted_patterns(commands, after)
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
-        if not (patterns or takes_over) or not self._list_replaceable_sinks(self._spec):
-            return
-        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns)
-        restarted = self._list_restarted_streams(known, commands, after)
-        if kept := [stream for stream in restarted if self._has_rows(stream) and self._keeps_old_rows(stream)]:
-            yield Loss(
-                effect=f"{self._name} would start over and replace its copy, with any rows that the source no longer "
-                "has or that others wrote",
-                tables=self._name_tables(kept, self._spec),
-                rows=self._count_rows(kept),
-                alternative=self._offer_reload(after),
-            )
-        if takes_over and self._spec.sites is None:
-            foreign = [
-                stream
-                for stream in known
-                if stream not in kept and self._is_taken_over(stream, restarts=stream in restarted)
+        rereads = any(isinstance(edit, ReplaceSpec) and edit.cursor is None for edit in commands)
+        sinks = self._list_replaceable_sinks(self._spec)
+        if not (sinks and (patterns or takes_over or rereads or after.source != self._spec.source)):
+            return []
+        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns or ["*"])
+        restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
+        asked: dict[Write, list[StreamDetail]] = {}
+        taken = []
+        for stream in known:
+            restarts = stream.name in restarted
+            content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
+            stated = {find_stated_mode(after, stream.name, index) for index in range(len(after.sink))}
+            writes = [
+                Write(
+                    mode=self._get_write_mode(stream, index),
+                    is_stated=stated == {self._get_write_mode(stream, index)},
+                    content=content,
+                    refreshes=restarts,
+                    lacks_cursor=rereads and stream.mode == "incremental",
+                    deletes=deletes_rows(self._spec.sink[index])
+                    or (stream.mode != "full" and bool(hash_filter(after))),
+                )
+                for index in sinks
             ]
-            if foreign:
-                effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
-                yield Loss(effect=effect, tables=self._name_tables(foreign, self._spec))
+            if write := next(filter(describe_question, writes), None):
+                asked.setdefault(write, []).append(stream)
+            elif takes_over and self._spec.sites is None and self._is_taken_over(stream, restarts=restarts):
+                taken.append(stream)
+        losses = [self._describe_loss(write, chosen, after) for write, chosen in asked.items()]
+        if taken:
+            effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
+            losses.append(Loss(effect=effect, tables=self._name_tables(taken, self._spec)))
+        return losses
+
+    def _classify_content(self, stream: StreamDetail, after: TaskSpec, *, restarts: bool, is_reload: bool) -> Content:
+        """Say what the copy of a stream is to the spec `after`, as far as the task's history tells."""
+        before = self._spec
+        if restarts and self._has_rows(stream) and self._keeps_old_rows(stream):
+            return Content.HISTORY
+        if (
+            not self._has_written(stream)
+            or self._is_history(stream)
+            or not _is_selected(stream.name, after, self._source)
+        ):
+            return Content.NOTHING
+        if after.source != before.source and fills_from_other_source(before, after, stream.name, self._registry):
+            return Content.FOREIGN
+        is_in_place = [*map(_name_endpoint, before.sink)] == [*map(_name_endpoint, after.sink)]
+        is_filtered = is_in_place and hash_filter(after) not in ("", hash_filter(before))
+        return Content.OTHER_FILTER if is_filtered and not is_reload else Content.OWN_COPY
+
+    def _describe_loss(self, write: Write, chosen: Sequence[StreamDetail], after: TaskSpec) -> Loss:
+        effect = describe_question(write)
+        alternative = self._offer_reload(after) if write.content is Content.HISTORY else None
+        if write.content is Content.FOREIGN:
+            effect = f"read another source than {_name_endpoint(self._spec.source)}, and {effect}"
+            alternative = "to keep the two apart, also choose another table or folder"
+        tables = self._name_tables(chosen, self._spec)
+        return Loss(
+            effect=f"{self._name} would {effect}", tables=tables, rows=self._count_rows(chosen), alternative=alternative
+        )
 
     def _offer_reload(self, after: TaskSpec) -> str | None:
         if self._spec.sites is not None and after == self._spec and not self.explain_site_reload_obstacle():
@@ -418,9 +435,7 @@ class TaskLosses:
         return "changes" if self._source.captures_changes else self._spec.mode
 
     def _list_replaceable_sinks(self, spec: TaskSpec) -> list[int]:
-        """List the indexes of the sinks. A queue, a webhook or a program never takes records back."""
-        sinks = map(self._registry.find_sink_traits, spec.sink)
-        return [index for index, traits in enumerate(sinks) if not (traits and traits.is_append_only)]
+        return [index for index, table in enumerate(spec.sink) if _is_replaceable(table, self._registry)]
 
     def _get_write_mode(self, stream: StreamDetail, index: int) -> str:
         if index < len(stream.write_modes):
@@ -482,6 +497,40 @@ class TaskLosses:
         return tuple(name for stream in chosen for name in ([stream.name] if stream.name else whole))
 
 
+def should_keep_rows(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:
+    """Decide whether an edit that needs a new cursor adds to the copies. Otherwise it is a full refresh.
+
+    Rows must not outlive a new mask. And an incremental task that has not stated `upsert` keeps its rows only from
+    another source: its tables may lack a key, and would get the same rows twice.
+    """
+    sinks = [table for table in after.sink if _is_replaceable(table, registry) and table["plugin"] != BUFFER_SINK]
+    changes_masks = after.transform != before.transform and hides_values(after)
+    if not sinks or changes_masks or _explain_layout_obstacle(before, after, registry):
+        return False
+    if after.mode == "full":
+        return any(
+            table.get("mode") in ("append", "upsert") and not _follows_deletes(table, changes=False) for table in sinks
+        )
+    return all(table.get("mode") == "upsert" for table in sinks) or fills_from_other_source(before, after, "", registry)
+
+
+def _explain_layout_obstacle(before: TaskSpec, after: TaskSpec, registry: Registry) -> str:
+    source = registry.find_source(before.source["plugin"]) or Source
+    if before.sites is not None or after.sites is not None or source.captures_changes or before.mode == "range":
+        return "a task with sites, a range or change data capture cannot do that"
+    if not source.replayable:
+        return "its source gives each record only once"
+    if _extract_layout(before, registry) != _extract_layout(after, registry):
+        return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
+    return ""
+
+
+def _is_replaceable(sink: PluginTable, registry: Registry) -> bool:
+    """A queue, a webhook or a program never takes records back."""
+    traits = registry.find_sink_traits(sink)
+    return not (traits and traits.is_append_only)
+
+
 def _name_endpoint(table: PluginTable) -> str:
     endpoint = describe_endpoint(table)
     return " of ".join(filter(None, (endpoint.objects, endpoint.place))) or endpoint.system
@@ -507,4 +556,5 @@ def _extract_layout(spec: TaskSpec, registry: Registry) -> object:
     rules = {name: msgspec.structs.replace(rule, skip=None) for name, rule in spec.streams.items()}
     field = spec.incremental and spec.incremental.field
     sinks = streams.extract_sink_identities(spec, registry)
-    return spec.source["plugin"], label, sinks, spec.mode, field, rules, spec.combine_streams
+    place = label if any(map(streams.has_placeholder, spec.sink)) else bool(label or spec.source.get("query"))
+    return spec.source["plugin"], place, sinks, spec.mode, field, rules, spec.combine_streams

@@ -30,7 +30,7 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions, get_pinned_region
-from node.services.tasks.losses import TaskLosses
+from node.services.tasks.losses import TaskLosses, should_keep_rows
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
@@ -431,7 +431,9 @@ class TaskCreator:
         reader = self._store.open_possibly_deleted_task(call.id)
         if not reader.desired.deleted or self._store.is_of_deleted_tenant(reader.group):
             return []
-        return self._list_losses(reader, decode_spec(call.spec), _build_undelete_commands(call.spec))
+        return self._list_losses(
+            reader, decode_spec(call.spec), _build_undelete_commands(reader, call.spec, self._registry)
+        )
 
     @handles
     async def _confirm_stored(self, call: ConfirmStored) -> bool:
@@ -489,7 +491,7 @@ class TaskCreator:
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
-            commands += _build_undelete_commands(submission.specs[0])
+            commands += _build_undelete_commands(reader, submission.specs[0], self._registry)
         elif anew or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
         if commands and not call.confirmed:
@@ -509,9 +511,10 @@ class TaskCreator:
         return []
 
 
-def _build_undelete_commands(spec: bytes) -> list[Command]:
-    """A task that is submitted again after its deletion starts over."""
-    return [Undelete(), ReplaceSpec(spec, generation=1)]
+def _build_undelete_commands(reader: TaskReader, spec: bytes, registry: Registry) -> list[Command]:
+    """A task that is submitted again after its deletion reads its source from the beginning."""
+    keeps_rows = should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
+    return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, generation=1)]
 
 
 def _refuse_conflict(submission: Submission) -> Refused:
