@@ -282,6 +282,25 @@ class ListsColumns(Capability):
     planned_columns: Sequence[str] = ()
 
 
+class ServerIdentity(msgspec.Struct, frozen=True):
+    """What a server says about itself. Each value is "" if it is unknown.
+
+    `database`: its lasting id with the name of the database. `schema`: the default one of the connection.
+    `instance`: tells the running server from its clones, which may have the same id.
+    """
+
+    database: str = ""
+    schema: str = ""
+    instance: str = ""
+
+
+class IdentifiesServer(Capability):
+    """The source recognises its server at any address, so a copy keeps its cursor."""
+
+    @abstractmethod
+    async def identify_server(self) -> ServerIdentity: ...
+
+
 class ReadsParents(Capability):
     """The source may read a list for each parent record. `shares_cursor`: `collect` has done so with one cursor."""
 
@@ -290,5 +309,5 @@ class ReadsParents(Capability):
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
-    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents,
+    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer,
 )  # fmt: skip

@@ -90,10 +90,13 @@ def hides_values(spec: TaskSpec) -> bool:
 
 def hides_cursor(spec: TaskSpec, stream: str) -> bool:
     """Check whether the cursor of a stream may hold a hidden value. Without a cursor field it is a position."""
+    name = choose_cursor_field(spec, merge_stream_rules(spec, stream))
+    return hides_field(spec, stream, name) if name else hides_values(spec)
+
+
+def hides_field(spec: TaskSpec, stream: str, name: str) -> bool:
+    """Check whether a transform may mask or drop a field of the source."""
     rule = merge_stream_rules(spec, stream)
-    name = choose_cursor_field(spec, rule)
-    if not name:
-        return hides_values(spec)
     steps = [*spec.transform, *rule.transform] if stream else list_all_transforms(spec)
     steps = [step for step in steps if not stream or step.get("stream", "") in ("", stream)]
     for index, step in enumerate(steps):

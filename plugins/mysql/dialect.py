@@ -574,6 +574,12 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         remedy = f"ALTER TABLE {self._db.quote_table(schema, name)} ENGINE = InnoDB"
         return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
 
+    async def identify_server(self) -> Sequence[str]:
+        """MariaDB has no lasting id."""
+        [[database, instance]] = await self._db.fetch_rows("SELECT coalesce(DATABASE(), ''), RIGHT(UUID(), 17)")
+        ids = await self._db.fetch_rows("SHOW VARIABLES LIKE 'server_uuid'")
+        return f"{ids[0][1]} {database}" if ids else "", database, instance
+
     async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
         """The end of a UUID holds the server's hardware address, and a number that it draws when it starts."""
         [[*server, database, ignores_case]] = await self._db.fetch_rows(

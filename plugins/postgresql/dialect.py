@@ -414,6 +414,16 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         self.operators: dict[str, str] = {}
         """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
 
+    async def identify_server(self) -> Sequence[str]:
+        try:
+            [row] = await self._db.fetch_rows(
+                "SELECT system_identifier || ' ' || current_database(), coalesce(current_schema()::text, 'public'), "
+                "extract(epoch FROM pg_postmaster_start_time())::text FROM pg_control_system()"
+            )
+        except Permanent:  # the function is missing or forbidden
+            return "", "public"
+        return row
+
     async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
         """Do not use the system identifier: a server that was restored from a backup has the same one."""
         place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"

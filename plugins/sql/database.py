@@ -566,6 +566,10 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         """Say why writes to a table cannot be rolled back, with the remedy; "" if they can."""
         return ""
 
+    async def identify_server(self) -> Sequence[str]:
+        """Return the values of a `ServerIdentity`. A file has no id."""
+        return "", "main"
+
     async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:  # noqa: ARG002 -- for others
         """Return what is equal for one table at all addresses of a running server, and differs for its clones.
 

@@ -13,6 +13,7 @@ workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
 destinations  describes the destinations to `decide_write`, and words its questions
+cursors       decides from which cursor each table continues: that of the sink, or of the state folder
 follower      `--follow` for a source of changes
 repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command

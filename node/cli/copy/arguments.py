@@ -167,6 +167,7 @@ class DraftTask:
     """The connections that the tables of `build_task` name."""
     served: dict[str, str] = field(default_factory=dict)
     """The functions that the calling process serves, each with the folder of its socket."""
+    has_default_name: bool = False
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
@@ -251,6 +252,7 @@ def build_task(
         task.setdefault("mode", "incremental")
     _make_name_unique(task, name, arguments, registry)
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
+    draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
         extract_secrets(draft, role, task[role], registry, prefix=f"{task['name']!s:.20}")

@@ -1,8 +1,9 @@
 """Runs one copy on a private node.
 
 First a worker inspects the source and the destinations. That finds a wrong address, password or table before anything
-is written, and shows whose data the destinations hold. Then the copy does one of three things:
+is written, and shows whose data the destinations hold. Then the copy does one of four things:
 
+    restore     It is incremental, and its state differs from the bookmarks in the sink; see `cursors`.
     continue    The state has an unfinished run, and the destinations still belong to it.
     run again   The copy adds to its earlier result: it is incremental, or it upserts or appends.
     start over  Its run gets a generation above that of every destination, so publishing it replaces their content.
@@ -14,6 +15,7 @@ Invariant: rows are replaced only by a publish, and only if `decide_write` or th
 import asyncio
 import contextlib
 import errno
+import time
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,6 +24,7 @@ import msgspec
 
 from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
+from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.errors import READ_ONLY
 from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
@@ -29,6 +32,7 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
+from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, list_accepted_names
 from node.cli.copy.destinations import Destinations, is_expendable
 from node.cli.copy.job import (
     OPERATIONAL_KEYS,
@@ -59,6 +63,7 @@ from node.execution.jobs.inspection import InspectedSink, InspectedStream, Inspe
 from node.execution.jobs.omissions import OmissionsJob
 from node.files import CannotStart
 from node.problems import Refused
+from node.services.tasks.restoring import summarize_streams
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
@@ -70,6 +75,7 @@ from plugins.registry import Registry
 from plugins.traits import TRAITS, get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
+from state.facts import FIRST_RUN, RunSummary
 from state.storage.durable import replace_file
 
 POLL_INTERVAL = 0.2
@@ -78,6 +84,15 @@ FATAL_CODES = ("disk-full", "credentials")
 """A node retries these errors, because an operator may remove the cause. A command reports them at once."""
 INSPECT_ATTEMPTS = 4
 """For a server that answers, but asks to come back later."""
+OVERLAP_CODES = (CURSOR_MOVED, "superseded")
+"""Another call with the same name has published first, or has begun to write."""
+OVERLAP_ATTEMPTS = 5
+OVERLAP_SECONDS = 120
+"""How long a call waits for the one that has superseded it."""
+CLONE_WARNING = (
+    "the copy continues a cursor that it has got at another address, because the server has the same id; if it is a "
+    "clone with rows of its own, give this copy a name with --set name=NAME"
+)
 RESUMED_WARNING = (
     "rows that were read before the interruption are as they were then; "
     "if the source has changed since, repeat the command to copy everything again"
@@ -121,6 +136,10 @@ def _has_other_settings(effective: EffectiveSpec, given: TaskSpec) -> bool:
     return any(getattr(stored, key) != getattr(given, key) for key in keys)
 
 
+class _Overtaken(Exception):
+    """Another call has published rows, so this one must take its cursor from the sink again."""
+
+
 class Copier:
     """`result` is complete when `copy` returns, and has what was done so far if it raises."""
 
@@ -155,6 +174,9 @@ class Copier:
         self._has_begun = False
         self._replaces_file = any(target.exists() for _, target in job.list_single_files())
         self._run = ""
+        self._overlaps = 0
+        self._earlier_letters: list[DeadLetterItem] = []
+        """Those of a state that this call has discarded."""
         self._shown_warnings: dict[str, list[str] | None] = {}
 
     async def copy(self) -> None:
@@ -163,7 +185,9 @@ class Copier:
         self._keeps_state = self._node.find_task() is not None
         earlier = [work.parent for work, _ in self._job.list_single_files() if work.parent.exists()]
         try:
-            await self._copy_streams()
+            while True:
+                with contextlib.suppress(_Overtaken):
+                    return await self._copy_streams()
         finally:
             await self._close_node()
             if self._run and (not self._keeps_state or self._is_abandoned):
@@ -175,7 +199,7 @@ class Copier:
 
     async def _copy_streams(self) -> None:
         call = InspectJob(estimate=self._options.shows_progress, compare=True, mirrored_rows=self._list_mirrored_rows())
-        self._streams = await self._inspect_task(call)
+        await self._inspect_streams(call)
         if not self._streams:
             return
         self._refuse_own_tables()
@@ -197,6 +221,7 @@ class Copier:
         self._keeps_state = True
         self._node.start_scheduling()
         task, code = await self._wait_for_run()
+        await self._yield_to_other_call(task)
         is_snapshot = self._job.task.spec.source.get("snapshot") == "require"
         if self.result.resumed and (code == "source-changed" or (self._is_incremental and not code)):
             if not code:
@@ -251,6 +276,14 @@ class Copier:
         if not self._options.full_refresh or (reader := self._node.find_task()) is None:
             return {}
         return {name: count.rows for name, count in collect_mirror_counts(reader.live_task).items()}
+
+    async def _inspect_streams(self, call: InspectJob) -> None:
+        """Inspect the streams together with their bookmarks, and let the runs leave new ones."""
+        job = self._job
+        keeps = not (job.spool or job.is_embedded)
+        call = msgspec.structs.replace(call, bookmarks=keeps, is_named=job.is_named, is_piped=job.is_piped)
+        self._streams = await self._inspect_task(call)
+        self._node.keep_bookmarks(self._streams)
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         reader = self._node.find_task()
@@ -321,6 +354,7 @@ class Copier:
                 f"--reload: {describe_sink(appending.table)} has no key, so its rows would be doubled; "
                 "use --full-refresh, which replaces all rows"
             )
+        self._refuse_taken_copy()
         if reader is None:
             self._refuse_unknown_columns()
             self._warn_of_outdated_cursor()
@@ -332,13 +366,121 @@ class Copier:
             sink.content.is_foreign and sink.content.has_records for sink in written
         )
         is_requested = self._options.full_refresh or self._options.reload
-        if reader is None or is_requested or is_edited or not all(map(self._is_own, written)):
+        has_bookmarks = self._has_cursors_in_sink and not self._options.full_refresh
+        if has_bookmarks and not self._compare_cursors():
+            await self._restore_cursors()
+        elif reader is None or is_requested or is_edited or not (has_bookmarks or all(map(self._is_own, written))):
             await self._start_over()
         elif self._options.accept_new and collect_bound_names(reader.live_task).held_back:
             await (self._start_run() if job.adds_records else self._start_over())
         else:
             await self._continue_copy(reader, is_changed=is_changed)
         replace_file(version_file, version.encode())
+
+    @property
+    def _has_cursors_in_sink(self) -> bool:
+        return self._is_incremental and self._streams[0].draft is not None
+
+    def _refuse_taken_copy(self) -> None:
+        """A task that continues the bookmarks of a command leaves them in the sink, with its own identity."""
+        name = self._job.task.name
+        for sink in () if self._options.full_refresh else self._list_sinks():
+            is_task = sink.identity and not sink.identity.is_command
+            if is_task and sink.content.history.bookmarks and sink.content.has_records:
+                raise CopyFailed(
+                    f"the task {name} has taken over {describe_sink(sink.table)}; `collect run {name}` runs it. To use "
+                    "this command again, delete that task, and add --full-refresh, which loads all rows again",
+                    "handed-over",
+                )
+
+    def _compare_cursors(self) -> bool:
+        """Find the cursor of each stream. Returns whether the state folder has them all, and can go on."""
+        reader = self._node.find_task()
+        folder = reader and FolderState(reader)
+        agrees = not self._options.reload
+        for stream in self._streams:
+            agrees &= bool(folder and folder.complete_stream(stream))
+            sink = stream.sinks[0]
+            sink.has_cursor = stream.saved is not None
+            if (saved := stream.saved) is None:
+                continue
+            self._shown_warnings.setdefault(stream.name, None if saved.run else [])
+            agrees &= not (is_copy_gone(self._job, stream) or (saved.run and saved.generation < sink.generation))
+            if saved.places and stream.draft and {*saved.places}.isdisjoint(stream.draft.places):
+                self.result.warnings.append(CLONE_WARNING)
+        return agrees
+
+    async def _restore_cursors(self) -> None:
+        """Start a run from the bookmarks, in a new state folder. Each stream stays in its own generation."""
+        obstacle = ""
+        gone = [stream for stream in self._streams if is_copy_gone(self._job, stream)]
+        self._warn_of_lost_rows([stream for stream in gone if stream.saved and stream.saved.cursor is not None])
+        for stream in self._streams:
+            sink = stream.sinks[0]
+            stream.saved = saved = choose_start(self._job, stream, reloads=self._options.reload)
+            sink.has_cursor = not saved.is_lost
+            self.result.overlaps |= sink.upserts and saved.cursor is not None and bool(self._job.task.spec.incremental)
+            is_pending = sink.content.history.run and sink.content.history.generation < sink.generation
+            if is_pending and saved.is_lost and sink.keeps_rows:
+                obstacle = "an earlier copy has begun to replace them, and has not finished"
+        await self._confirm_start(replaces=False, obstacle=obstacle)
+        if any(
+            sink.content.is_foreign and sink.content.history.run and not sink.content.has_records
+            for sink in self._list_sinks()
+        ):
+            await self._inspect_task(InspectJob(take_over=True, keeps_rows=True))
+        await self._discard_state()
+        summary = summarize_streams(self._streams)
+        await self._submit_task(
+            summary, AbandonRun(FIRST_RUN), ReplaceSpec(self._job.task.data, generation=summary.collected[0].generation)
+        )
+        run = StartRun(self._name_run("run"), accept_sink=self._options.reload)
+        await self._node.write_commands([self._accept_new_names(run)])
+
+    async def _discard_state(self) -> None:
+        job = self._job
+        if reader := self._node.find_task():
+            self._earlier_letters += reader.list_dead_letters()
+            await self._node.close()
+            remove_state(job, kept=[work.parent for work, _ in job.list_single_files()])
+            self._node = PrivateNode(configure_node(job), self._registry, job.task, job.origin)
+            await self._node.start()
+            self._node.keep_bookmarks(self._streams)
+
+    async def _submit_task(self, restored: RunSummary | None = None, *commands: Command) -> None:
+        """Create the task with the state that its sink has kept."""
+        await self._node.submit_task()
+        if self._hides_fields and any(stream.saved or stream.columns for stream in self._streams):
+            names = list_accepted_names(self._streams, accepts_all=self._options.accept_new)
+            restored = msgspec.structs.replace(restored or RunSummary(), names=names)
+        if restored:
+            await self._node.write_commands(commands, restored)
+
+    async def _yield_to_other_call(self, task: Task) -> None:
+        """Raise _Overtaken if another call has stopped this run. If that call is still writing, wait for its end.
+
+        Otherwise each of them would keep superseding the other.
+        """
+        faults = [task.last_fault, *(error.fault for error in self._node.open_task().list_errors())]
+        codes = {fault.code for fault in faults if fault and task.run and task.run.error}.intersection(OVERLAP_CODES)
+        self._overlaps += 1
+        if not (codes and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
+            return
+        failed = {"", *(stream.name for stream in task.streams if stream.error)}
+        deadline = time.monotonic() + OVERLAP_SECONDS
+        while CURSOR_MOVED not in codes and not self.result.resumed:
+            streams = await self._inspect_task(InspectJob())
+            if any(stream.sinks[0].content.history.run > self._run for stream in streams if stream.name in failed):
+                break
+            if time.monotonic() > deadline:
+                raise CopyFailed(
+                    "a later call of this copy has taken its place, and is still running", "already-running"
+                )
+            await asyncio.sleep(1)
+        if any(stream.name not in failed for stream in task.streams):
+            self._finish_run(task, "")
+        self.result.resumed = False
+        raise _Overtaken
 
     async def _continue_copy(self, reader: TaskReader, *, is_changed: bool) -> None:
         """Go on from the state of the last call, whose task still owns the destinations."""
@@ -395,12 +537,12 @@ class Copier:
         return bool(reader and sink.identity and sink.identity.created_ms == reader.group.created_ms)
 
     def _refuse_unknown_columns(self) -> None:
-        """Without its state, a copy that hides fields cannot tell which tables and columns of the source are new."""
+        """A copy that hides fields needs its state, a bookmark or the columns of its sink to tell what is new."""
         steps = (bind_transform(self._registry, table) for table in list_all_transforms(self._job.task.spec))
         evolves = any(plugin.describe_names(bound).accepts_new_fields for plugin, bound in steps)
         if not self._hides_fields or evolves or self._options.accept_new:
             return
-        for sink in self._list_sinks():
+        for sink in (sink for stream in self._streams if not (stream.saved or stream.columns) for sink in stream.sinks):
             identity = sink.identity
             if sink.content.has_records and identity and identity.transforms and identity.request == self._node.request:
                 raise UsageError(
@@ -431,10 +573,13 @@ class Copier:
             for stream in self._streams
             if stream.name in known and not any(sink.content.has_records for sink in stream.sinks)
         ]
-        for stream in lost:
+        self._warn_of_lost_rows(lost)
+        return [stream.name for stream in lost]
+
+    def _warn_of_lost_rows(self, streams: Sequence[InspectedStream]) -> None:
+        for stream in streams:
             place = describe_sink(stream.sinks[0].table)
             self.result.warnings.append(f"the earlier copy in {place} was gone, so all rows were copied again")
-        return [stream.name for stream in lost]
 
     async def _start_run(self, refreshed: list[str] | None = None) -> None:
         """Start a run that adds to the result. `refreshed`: the streams that start over."""
@@ -455,11 +600,9 @@ class Copier:
             sink.has_cursor = False
         obstacle = self._explain_generation_conflict()
         replaces = self._should_replace(has_conflict=bool(obstacle))
-        if Decision.RELOAD in await self._confirm_writes(replaces=replaces, obstacle=obstacle):
-            deletes = any(map(deletes_rows, job.task.spec.sink))
-            self.result.warnings.append(RELOADED_WARNING.format(" despite on_delete" if deletes else ""))
+        await self._confirm_start(replaces=replaces, obstacle=obstacle)
         if (reader := node.find_task()) is None:
-            await node.submit_task()
+            await self._submit_task()
             if not any(
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._list_sinks()
             ):
@@ -473,6 +616,11 @@ class Copier:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
+
+    async def _confirm_start(self, *, replaces: bool, obstacle: str) -> None:
+        if Decision.RELOAD in await self._confirm_writes(replaces=replaces, obstacle=obstacle):
+            deletes = any(map(deletes_rows, self._job.task.spec.sink))
+            self.result.warnings.append(RELOADED_WARNING.format(" despite on_delete" if deletes else ""))
 
     def _should_replace(self, *, has_conflict: bool) -> bool:
         """Decide whether a start-over begins a new generation. For an append or upsert, that must lose nothing."""
@@ -551,6 +699,7 @@ class Copier:
 
     def _name_run(self, kind: str) -> str:
         published = [sink.content.history.run for sink in self._list_sinks()]
+        published += [sink.identity.run for sink in self._list_sinks() if sink.identity]
         return name_run(kind, self._node.open_task(), uuid.uuid4().hex, published=published)
 
     # ---- during and after the run
@@ -612,7 +761,7 @@ class Copier:
     def _save_dead_letters(self) -> list[DeadLetterItem]:
         """Write the rejected records to their file, name that in the result, and return them."""
         job = self._job
-        self.dead_letters = letters = self._node.open_task().list_dead_letters()
+        self.dead_letters = letters = [*self._earlier_letters, *self._node.open_task().list_dead_letters()]
         if letters:
             replace_file(job.letters_file, msgspec.json.Encoder().encode_lines(letters))
             self.result.dead_letters_file = str(job.letters_file)

@@ -84,7 +84,7 @@ class CopyJob:
     `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
     `channel`: see `CopyArguments`. `definition`: a digest of all that decides which rows the sinks hold.
     `is_embedded`: it is a step of another command, which reports the result. `states_mode`: the user has given a sink
-    a mode or a key. The checked task omits a mode that is its default.
+    a mode or a key. The checked task omits a mode that is its default. `is_named`: the user has chosen its name.
     """
 
     task: CheckedSpec
@@ -99,6 +99,7 @@ class CopyJob:
     definition: str
     is_embedded: bool = False
     states_mode: bool = False
+    is_named: bool = False
 
     @property
     def receipt(self) -> Path | None:
@@ -174,6 +175,7 @@ def prepare_jobs(
             letters_file=_name_folder(lasting, table, task) / "dead-letters.jsonl",
             channel=channel,
             states_mode=states_mode,
+            is_named="name" in draft.table and not draft.has_default_name,
             definition=_hash_definition(task, registry, list_digests(config.exec, table)),
         )
         for task in _check_task(table, draft, config, registry)

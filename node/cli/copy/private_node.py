@@ -18,6 +18,7 @@ from collect_node.plugin.faults import WAITING
 from collect_node.schema.backup import TaskHistory
 from gossip.member import Member, MemberState
 from node.calls import handles
+from node.cli.copy.cursors import attach_drafts
 from node.cli.copy.files import shorten_paths
 from node.clock import read_boottime
 from node.config.config import Config
@@ -29,7 +30,7 @@ from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.jobs.backlog import BacklogJob
-from node.execution.jobs.inspection import InspectJob
+from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
 from node.execution.jobs.small_streams import GROUP_EVENT
 from node.execution.jobs.trial import build_trial_job
@@ -41,12 +42,14 @@ from node.runtime.task_logs import TaskLogs
 from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.tasks.dead_letters import LetterWrites
+from node.services.tasks.restoring import build_summary_writes
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from state.commands import Command
+from state.facts import RunSummary
 from state.ledger import Ledger
 from state.storage.archive import compress_facts
 
@@ -181,6 +184,11 @@ class PrivateNode(LocalNode):
     def alerts(self) -> list[str]:
         return cast("AlertCollector", self._host.services[0]).texts
 
+    def keep_bookmarks(self, streams: Sequence[InspectedStream]) -> None:
+        """Let the runs leave a bookmark for each of these streams that can have one."""
+        if drafts := {stream.name: stream.draft for stream in streams if stream.draft}:
+            self._runner.complete_job = lambda job: attach_drafts(job, drafts, self.open_task())
+
     def start_scheduling(self) -> None:
         self.health.synced = True
         self._announce_node()
@@ -238,12 +246,13 @@ class PrivateNode(LocalNode):
         )
         await self._store.write_facts(submission.slot, facts, durability=1)
 
-    async def write_commands(self, commands: Sequence[Command]) -> None:
+    async def write_commands(self, commands: Sequence[Command], restored: RunSummary | None = None) -> None:
         """Store the commands together, so that a crash leaves all of them or none. Raises Refused."""
         task = self.open_task().id
         self.health.require_disk_room()
         self.driver.compactor.restore_batch(task.slot, task.batch)
         facts = self._store.build_facts(task, list(commands), uuid.uuid4().hex)
+        facts += build_summary_writes(self.open_task(), restored) if restored else []
         await self._store.write_facts(task.slot, facts, durability=1)
 
     async def close(self) -> None:

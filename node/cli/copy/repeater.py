@@ -98,7 +98,7 @@ class Repeater(Copier):
 
     async def _copy_backlog(self, backlog: dict[str, int]) -> None:
         if backlog.keys() - {stream.name for stream in self._streams}:  # a new stream may meet somebody else's table
-            self._streams = await self._inspect_task(InspectJob())
+            await self._inspect_streams(InspectJob())
             self._refuse_own_tables()
             for sink in self._list_sinks():
                 sink.has_cursor = self._is_own(sink)

@@ -78,6 +78,20 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     accept_sink: bool = False
 
 
+class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
+    """What a job needs to leave a bookmark for one stream.
+
+    `source`: see `Bookmark`. `places`: digests of the address and of the running server, which both differ for a clone.
+    `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
+    """
+
+    source: str
+    places: tuple[str, ...] = ()
+    is_hidden: bool = False
+    cursor: Any = None
+    notes: dict[str, Any] = {}
+
+
 def hash_position(position: Any) -> int:
     """Hash a position as JSON. A run may have too many shards to send their positions with one job."""
     try:
@@ -129,6 +143,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `related`: only for a job that publishes a stream together with others: the jobs that publish these.
     `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0,
     and for bulk tasks without a transform.
+    `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
     """
 
     key: JobKey
@@ -185,6 +200,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     run_names: BoundNames | None = None
     letter_runs: tuple[str, ...] = ()
     checkpoint_key: str = ""
+    bookmarks: dict[str, BookmarkDraft] | None = None
 
     @property
     def sink_run(self) -> str:

@@ -47,6 +47,8 @@ from state.facts import WHOLE_RECORD, BoundNames, Fields
 
 SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
+ONLY_STREAM = "*"
+"""In `BoundNames.columns` that come from a sink, it stands for a single stream, whose label only its batches tell."""
 MAX_LISTED_NAMES = 20
 _MARKERS = frozenset({*CHANGE_FIELDS, LOG_POSITION, SEQUENCE, TABLE})
 _EXPRESSION_OPTIONS = ("where", "compute")
@@ -435,11 +437,15 @@ class NameBinder:
         """A record that the main mesh has refused comes back to its site with the field `_site`."""
         is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
         markers = _MARKERS | {SITE, SOURCE_SITE} if is_returned else _MARKERS
-        return markers.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
+        return markers.union(self._list_earlier_columns(stream), self.found.columns.get(stream, ()))
+
+    def _list_earlier_columns(self, stream: str) -> list[str]:
+        keys = (stream,) if self.has_several_streams else (stream, ONLY_STREAM)
+        return [name for key in keys for name in self._earlier.columns.get(key, ())]
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:
         """Check whether a batch belongs to the first reading of its stream. The run may never end."""
-        if self._earlier.columns.get(stream):
+        if self._list_earlier_columns(stream):
             return False
         if not self._source.captures_changes:
             is_endless = self.spec.source.get("idle_timeout") == "never"

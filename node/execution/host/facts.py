@@ -9,6 +9,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
 from collect_node.plugin.context import SITE
+from collect_node.plugin.data import Bookmark
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
@@ -233,7 +234,9 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             changes=self.captures_changes,
         )
 
-    def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
+    def build_summary(
+        self, index: int, shards: Sequence[str], records: int, bookmark: Bookmark | None = None
+    ) -> RunSummary:
         """Build the summary of the run that this sink is to publish."""
         job = self.job
         table = self.spec.sink[index]
@@ -247,6 +250,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             replaces=self._should_replace(index),
             token=job.token,
             key=table.get("key", ()) if table.get("mode") == "upsert" else (),
+            bookmark=bookmark,
         )
 
     def _should_replace(self, index: int) -> bool:

@@ -58,6 +58,7 @@ from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.options.decoding import decode_options
 from plugins.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS, get_traits
+from state.facts import Fields
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
@@ -116,6 +117,8 @@ class JobPlugins:
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
 
+    new_fields: Fields = {}
+    """The `Transform.new_fields` of the job's shard so far."""
     drain_job: Callable[[], None] = staticmethod(lambda: None)
     """Makes the job commit and stop. Set only for a shard with a remote sink."""
 

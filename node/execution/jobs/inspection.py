@@ -16,8 +16,9 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.data import SinkContent
+from collect_node.plugin.copies import CopyContext, RowSelection
+from collect_node.plugin.data import SinkContent, list_batch_fields
+from node.core.protocol.jobs import BookmarkDraft
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
@@ -27,6 +28,8 @@ from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.small_runs import find_group_sink
+from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
+from node.execution.pipeline.bookmarks import SavedState, read_saved_state
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -86,11 +89,19 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
 
 class InspectedStream(msgspec.Struct, kw_only=True):
-    """`name`: "" if the task has a single stream. `records`: the source's estimate, if it has one."""
+    """`name`: "" if the task has a single stream. `records`: the source's estimate, if it has one.
+
+    The other fields need `InspectJob.bookmarks`. `saved`: the state in the bookmark of `draft`. `plan`: that of a first
+    run. `columns`: those of the destination, if the task hides fields and has no bookmark.
+    """
 
     name: str
     sinks: list[InspectedSink]
     records: int | None = None
+    draft: BookmarkDraft | None = None
+    saved: SavedState | None = None
+    plan: StreamPlan | None = None
+    columns: list[str] = []
 
 
 class Inspection(msgspec.Struct):
@@ -114,12 +125,13 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         compare: Check the fingerprints.
         count: Count the rows of the destinations.
         take_over: Make the task the owner of foreign destinations.
-        keeps_rows: With `take_over`, only of the destinations that each run replaces.
+        keeps_rows: With `take_over`, only of the destinations that each run replaces, and of those that were emptied.
         discard: Remove unpublished records.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
         mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
         has_begun: The task has followed its log before, so a table that cannot be followed is no error.
+        bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
 
     """
 
@@ -133,6 +145,9 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     copied_rows: dict[str, int | None] = {}
     mirrored_rows: dict[str, int] = {}
     has_begun: bool = False
+    bookmarks: bool = False
+    is_named: bool = False
+    is_piped: bool = False
 
 
 class TaskInspector:
@@ -151,6 +166,8 @@ class TaskInspector:
         if self._facts.captures_changes:
             return await self._inspect_changes()
         sizes = {}
+        drafts = {}
+        call = self._call
         async with self._plugins.open_source() as source:
             if not str(self._facts.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 try:
@@ -161,6 +178,10 @@ class TaskInspector:
                     if collects_several_streams(self._facts, source):
                         return Inspection([], awaits_files=True)
             streams = await self._list_streams(source)
+            if call.bookmarks and can_keep_bookmarks(self._facts.spec, self._facts.registry):
+                drafts = await draft_bookmarks(
+                    self._plugins, source, streams, is_named=call.is_named, is_piped=call.is_piped
+                )
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
         known = await self._inspect_together(streams)
@@ -171,7 +192,8 @@ class TaskInspector:
                 sinks = known.get(name) or [
                     await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))
                 ]
-                inspected.append(InspectedStream(name=name, sinks=sinks, records=sizes.get(name)))
+                described = InspectedStream(name=name, sinks=sinks, records=sizes.get(name))
+                inspected.append(await _add_bookmark(stream, described, drafts[name]) if drafts else described)
         if self._faults and not inspected:
             raise self._faults[0]
         return Inspection(inspected, [*self._plugins.notices.pending.warnings])
@@ -288,12 +310,38 @@ class TaskInspector:
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = _describe_sink(plugins.facts, index, content, is_edited=is_edited)
-            takes_over = self._call.take_over and (inspected.is_always_replaced or not self._call.keeps_rows)
+            is_emptied = content.history.run and not content.has_records
+            takes_over = self._call.take_over and (
+                inspected.is_always_replaced or is_emptied or not self._call.keeps_rows
+            )
             if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
                 await sink.take_over(task)
             if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
         return inspected
+
+
+async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: BookmarkDraft) -> InspectedStream:
+    facts = plugins.facts
+    (sink,) = stream.sinks
+    saved = read_saved_state(plugins, sink.content.history, draft.source)
+    continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
+    needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)
+    columns = await _read_columns(plugins) if needs_columns else []
+    return replace(stream, draft=draft, saved=saved, plan=facts.job.stream, columns=columns)
+
+
+async def _read_columns(plugins: JobPlugins) -> list[str]:
+    """Name the columns of the only sink, or else the fields of its first rows. Empty if it cannot be read."""
+    copy = CopyContext(task=plugins.facts.job.key.task)
+    with contextlib.suppress(Permanent):
+        async with plugins.open_sink(0) as sink:
+            if isinstance(sink, Comparable):
+                await sink.describe_copy(copy)
+                async with contextlib.aclosing(sink.read_copy(copy, RowSelection())) as batches:
+                    async for batch in batches:
+                        return [*list_batch_fields(batch)]
+    return []
 
 
 def _describe_sink(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import (
+    Checkpoint,
     CollectError,
     Erasable,
     FollowsLog,
@@ -45,7 +46,6 @@ from node.core.protocol.jobs import (
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.checkpoints import UNENCRYPTED_WARNING
-from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
@@ -59,6 +59,7 @@ from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_p
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
+from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import (
     ShardsLost,
@@ -349,10 +350,11 @@ class JobRun:
         counts = _add_job_counts(self.job, counts)
         await check_finished_run(FinishedRun(self.plugins, counts, self._pipeline.progress if self._pipeline else None))
         await self._create_verified_sinks()
+        end = self._pipeline and Checkpoint(self._pipeline.progress.position, None, self._pipeline.progress.max_cursor)
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"
-            summary = _summarize_run(self.plugins.facts, index, shards, counts)
+            summary = _summarize_run(self.plugins, index, shards, counts, end)
             if is_related and isinstance(sink, HasReferences):
                 related = await self._summarize_related_runs(index)
                 await sink.publish_together({self.plugins.facts.spec.sink[index]["table"]: summary, **related})
@@ -381,7 +383,7 @@ class JobRun:
                         verifiable,
                         dict(zip(job.shards, job.positions, strict=True)),
                     )
-                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins.facts, index, job.shards, counts)
+                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
         return runs
 
     async def _create_verified_sinks(self) -> None:
@@ -444,8 +446,11 @@ def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
     return msgspec.structs.replace(counts, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
 
 
-def _summarize_run(facts: JobFacts, index: int, shards: Sequence[str], counts: JobCounts) -> RunSummary:
-    summary = facts.build_summary(index, shards, counts.written)
+def _summarize_run(
+    plugins: JobPlugins, index: int, shards: Sequence[str], counts: JobCounts, end: Checkpoint | None = None
+) -> RunSummary:
+    facts = plugins.facts
+    summary = facts.build_summary(index, shards, counts.written, build_bookmark(plugins, end))
     if counts.dead and facts.sweeps_absent_rows(index):
         return msgspec.structs.replace(summary, replaces=False)
     return summary

@@ -344,11 +344,11 @@ def collects_several_streams(facts: JobFacts, source: Source) -> bool:
 def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
     """Return the plugins that plan one of several streams."""
     state = plugins.facts.job.stream_states.get(stream.name)
-    notes = state.source_state if state and _continues_stream(stream, state) else {}
+    notes = state.source_state if state and continues_stream(stream, state) else {}
     return plugins.derive_plugins(replace(narrow_job(plugins.facts.job, stream, state), notes=notes))
 
 
-def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
+def continues_stream(stream: StreamPlan, state: StreamState) -> bool:
     """Check whether a stream is read from where its last run ended, and not from its beginning."""
     return state.plan.generation == stream.generation and state.plan.reload >= stream.reload
 
@@ -400,7 +400,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str) 
     warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
     if stream.mode != "incremental":
         return replace(stream, warnings=warnings)
-    cursor = state.cursor if state and _continues_stream(stream, state) else None
+    cursor = state.cursor if state and continues_stream(stream, state) else None
     if narrowed.incremental is None:
         return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
     if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):

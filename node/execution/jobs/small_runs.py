@@ -38,6 +38,7 @@ from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sink_check import (
@@ -148,7 +149,7 @@ async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl
 
 def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:
     """Return the plugins of the only shard of a plan. Its first dead letter ends it."""
-    job = plugins.facts.job
+    job = add_planned_notes(plugins.facts.job, plan)
     (shard,) = plan.shards
     key = replace(job.key, kind="shard", shard=shard.key)
     return plugins.derive_plugins(replace(job, key=key, plan=shard, schema=plan.schema, notes={}, dead_budget=0))
@@ -342,7 +343,7 @@ class DeferredSinks(ShardSinks):
                 shard=shard,
                 batches=[sink.cipher.encrypt_batch(batch) for batch, _ in self._held or ()],
                 to=sink.cipher.encrypt_checkpoint(to),
-                run=plugins.facts.build_summary(0, (shard.shard,), records),
+                run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, to)),
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

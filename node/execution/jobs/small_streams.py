@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Position, ShardPlan, Sink, Source
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Position, ShardPlan, Sink, Source
 from collect_node.plugin.ordering import advance_cursor
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
@@ -38,6 +38,7 @@ from node.execution.jobs.small_runs import (
     run_planned_shard,
 )
 from node.execution.jobs.stream_order import order_by_references
+from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, select_names
 from node.execution.pipeline.progress import ShardProgress
 from plugins.capabilities import (
     AcceptsEncodedRows,
@@ -48,7 +49,7 @@ from plugins.capabilities import (
     SmallStream,
 )
 from plugins.reading.snapshots import explain_other_snapshot
-from state.facts import BoundNames, StreamProfile, Totals
+from state.facts import StreamProfile, Totals
 
 CONCURRENT_STREAMS = 8
 """Streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
@@ -65,7 +66,12 @@ async def adopt_copied_stream(
     """If another attempt has copied the stream, finish its work. Warns if this one's `shards` see another source."""
     for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
         if not isinstance(sink, CommitsGroups):
-            await finish_steps(plugins, sink, plugins.facts.build_summary(0, [agreed.shards[0].key], totals.written))
+            copied = plugins.derive_plugins(
+                replace(add_planned_notes(plugins.facts.job, agreed), run_names=totals.names)
+            )
+            bookmark = build_bookmark(copied, Checkpoint(max_cursor=agreed.streams[0].cursor))
+            run = plugins.facts.build_summary(0, [agreed.shards[0].key], totals.written, bookmark)
+            await finish_steps(plugins, sink, run)
         if shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
             notices.warn(warning)
 
@@ -121,7 +127,7 @@ class _CopiedStream:
         totals = Totals(*(getattr(self.progress.counts, field) for field in Totals.__struct_fields__))
         copied = replace(
             stream,
-            copied=replace(totals, names=_select_names(self.plugins.binder.found, stream.name) or None),
+            copied=replace(totals, names=select_names(self.plugins.binder.found, stream.name) or None),
             cursor=advance_cursor(stream.cursor, [self.progress.max_cursor]),
             source_state=self.plan.notes,
         )
@@ -235,9 +241,3 @@ async def _create_any_sink(streams: Sequence[JobPlugins]) -> Sink:
         return await streams[0].create_sink(0)
     except Permanent:
         return await streams[-1].create_sink(0)
-
-
-def _select_names(names: BoundNames, stream: str) -> BoundNames:
-    """Return the names of one stream. They are stored with its rows, so that a lost report cannot unbind them."""
-    parts = (names.columns, names.bound, names.held_back)
-    return BoundNames(*({stream: part[stream]} if stream in part else {} for part in parts))

@@ -7,6 +7,7 @@
     mask_keys          stops a table whose hashes would be made with another key
     sinks              writes to the sinks of a shard and tracks the position of each
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
+    bookmarks          the state that a command leaves in its sink for its next call
     versions           leaves out the records that are older than the row with their key
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop

@@ -160,6 +160,7 @@ class ShardProgress:
     def add_new_fields(self, fields: Fields) -> None:
         """Report fields that no published run has seen."""
         self._live.fields = merge_fields(self._live.fields, fields)
+        self._plugins.new_fields = self._live.fields
 
     def advance_cursor(self, batch: Batch) -> None:
         """Include the batch in the highest value of the incremental field."""

@@ -12,6 +12,8 @@ makes the decision. Sinks only report facts, and only if they are `Verifiable`.
 Because every run checks before it publishes, it is enough to compare the last published run. The cost does not grow
 with the number of runs.
 
+A run that continues a bookmark of `collect copy` has its past from the sink, so it is neither foreign nor ahead.
+
 Before publishing, `require_shards` also compares the position of each finished shard with the one that it reported.
 """
 
@@ -22,6 +24,7 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
+from collect_node.plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
@@ -29,9 +32,10 @@ from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.change_rules import holds_mirror
-from node.execution.host.facts import JobFacts
+from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.mask_keys import (
     KeyBinding,
     bind_run_keys,
@@ -152,6 +156,11 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     history = sink.history
     identity = sink.identity
     superseded = _find_newest_generation(sink) > job.generation
+    if not superseded and _continues_bookmark(job, past, sink):
+        loss = "" if job.mode == "full" else _describe_sink_loss(job, spec, past, sink)
+        return ConflictReason("sink-behind", loss, "accept the gap") if loss else None
+    if job.mode != "full" and _find_bookmarked_run(job, history) not in ("", past.last_run, job.sink_run):
+        return ConflictReason(CURSOR_MOVED, "another call of this job has moved the cursor")
     unknown = _has_unknown_run(job, past, sink)
     # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
@@ -180,6 +189,24 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     return None
 
 
+def _continues_bookmark(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
+    """Check whether the run begins where the sink says. A command has decided what to do without a bookmark."""
+    history = sink.history
+    if history.bookmarks and not (sink.identity and sink.identity.is_command):
+        return False  # a task has taken them over
+    if get_draft(job) is None:
+        return any(bookmark.run == past.last_run for bookmark in decode_bookmarks(history.bookmarks).values())
+    if job.mode == "full":
+        return decode_job_spec(job.spec).mode == "incremental"
+    return _find_bookmarked_run(job, history) in (past.last_run, job.sink_run)
+
+
+def _find_bookmarked_run(job: Job, history: SinkHistory) -> str:
+    draft = get_draft(job)
+    bookmark = decode_bookmarks(history.bookmarks).get(draft.source) if draft else None
+    return bookmark.run if bookmark and bookmark.generation == job.generation else ""
+
+
 def _format_time(ms: int) -> str:
     return f"{dt.datetime.fromtimestamp(ms / 1000, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
@@ -189,7 +216,9 @@ def _find_newest_generation(sink: SinkFacts) -> int:
 
 
 def _has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
-    return history.generation == job.generation and history.run > past.last_run
+    """The runs of a command with the same name and another source do not count."""
+    is_later = history.generation == job.generation and history.run > past.last_run
+    return is_later and not (get_draft(job) and _find_bookmarked_run(job, history) == past.last_run)
 
 
 def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
@@ -292,11 +321,10 @@ async def _read_sink_facts(
         identity = None
     missing = ""
     has_leftovers = False
-    own = identity is None or identity.belongs_to_task(past) or past.accept_sink
+    own = identity is None or identity.belongs_to_task(past) or past.accept_sink or history.bookmarks or job.bookmarks
+    accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
     if job.mode != "full" and own and history.run and history.generation == job.generation:
-        missing = await _find_missing_records(
-            facts, notices, sink, task, accept=past.accept_sink or spec.expect.consumed
-        )
+        missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
@@ -431,7 +459,7 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
         history = await read_hashed_history(plugins, 0)
         if identity := decode_identity(history.identity):
             is_own = identity.created_ms in past.created_ms
-            if is_own or past.accept_sink:
+            if is_own or past.accept_sink or facts.job.bookmarks:
                 recover_bindings(plugins, identity.mask_keys, history, is_own=is_own)
 
 
@@ -479,7 +507,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         row_filter=hash_filter(facts.spec),
         mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
         state_format=STATE_FORMAT,
-        is_command=job.fingerprints,
+        is_command=job.fingerprints or bool(job.bookmarks),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

@@ -112,6 +112,8 @@ class Runner:
         self._web = SessionPool(network)
         self._sandboxes = Sandboxes(roots, network)
         self._policy_of = policy_of
+        self.complete_job: Callable[[Job], Job] | None = None
+        """Lets a private node add what only its command knows."""
         self._counters = PluginCounters()
         self._entries: dict[JobKey, _JobEntry] = {}
         self._bundles: dict[int, _BundleEntry] = {}
@@ -283,7 +285,7 @@ class Runner:
         return self._run_job(item, task) if isinstance(item, _JobEntry) else self._queue.run_bundle(item)
 
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
-        job = self._attach_tenant_policy(entry.job)
+        job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
         if entry.stop_reason is not None:
             self._on_job_report(build_report(job, "stopped"))
             return

@@ -38,7 +38,15 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import Phrase
-from plugins.capabilities import ListsColumns, OmitsTables, ReadsDefinitions, ReadsSmallStreams, SmallStream
+from plugins.capabilities import (
+    IdentifiesServer,
+    ListsColumns,
+    OmitsTables,
+    ReadsDefinitions,
+    ReadsSmallStreams,
+    ServerIdentity,
+    SmallStream,
+)
 from plugins.reading.boundary import find_future_limit
 from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
@@ -122,7 +130,15 @@ class SqlSourceOptions(SqlTableOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDefinitions, OmitsTables, ListsColumns):
+class SqlSource(
+    Source[SqlSourceOptions],
+    ReadsByKey,
+    ReadsSmallStreams,
+    ReadsDefinitions,
+    OmitsTables,
+    ListsColumns,
+    IdentifiesServer,
+):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     declares_fields = True
@@ -157,6 +173,9 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey, ReadsSmallStreams, ReadsDe
     async def check_connection(self) -> None:
         """Connect, and look for the tables and columns. Each table of a schema is checked when it is planned."""
         await (self.list_streams() if self.has_streams(self.options) else self._describe_relations())
+
+    async def identify_server(self) -> ServerIdentity:
+        return ServerIdentity(*await (await self._ensure_connected()).catalog.identify_server())
 
     async def discover(self) -> list[Stream]:
         """List the tables of the schema."""

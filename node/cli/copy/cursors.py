@@ -1,0 +1,149 @@
+"""Decides from which cursor each table of a copy continues.
+
+The sink is the truth. The state folder is kept while it agrees with the bookmarks there, because it can also continue
+an interrupted run. Otherwise it is discarded, and restored from them.
+"""
+
+import functools
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin.ordering import advance_cursor
+from collect_node.schema.tasks import TERMINAL
+from node.cli.copy.destinations import is_expendable
+from node.cli.copy.job import CopyJob
+from node.core.protocol.jobs import BookmarkDraft, Job
+from node.core.scheduling.bound_names import collect_bound_names
+from node.core.scheduling.run_start import find_cursor
+from node.core.scheduling.stream_state import collect_stream_states
+from node.core.task_view import TaskReader
+from node.execution.host.binding import ONLY_STREAM
+from node.execution.jobs.inspection import InspectedStream
+from node.execution.jobs.planning import continues_stream
+from node.execution.pipeline.bookmarks import SavedState, select_fields, select_names
+from node.services.tasks.restoring import rename_saved_names
+from state import merge
+from state.facts import BoundNames, Fields, merge_fields
+
+
+class FolderState:
+    """The state folder of a copy, in the terms of its bookmarks."""
+
+    def __init__(self, reader: TaskReader) -> None:
+        self._reader = reader
+        self._states = collect_stream_states(reader.facts)
+        self._names = collect_bound_names(reader.live_task)
+        self._known = merge.merge_seen_fields(reader.facts, reader.effective.generation)
+
+    def recall_stream(self, name: str) -> SavedState:
+        reader = self._reader
+        saved = SavedState(names=select_names(self._names, name), known=select_fields(self._known, name))
+        if not name:
+            generation = reader.effective.generation
+            run = max((carried.published for carried in merge.list_carried_state(reader.facts, generation)), default="")
+            notes = merge.merge_source_state(reader.facts, generation, reader.desired.cursor_revision)
+            cursor = find_cursor(reader.live_task, generation)
+            return replace(saved, run=run, generation=generation, cursor=cursor, notes=notes)
+        if (state := self._states.get(name)) is None:
+            return saved
+        saved = replace(saved, cursor=state.cursor, notes=state.source_state, settings=state.plan)
+        return replace(saved, run=state.published, generation=state.plan.generation)
+
+    def complete_stream(self, stream: InspectedStream) -> bool:
+        """Add to `saved` what only the folder knows, such as a hidden cursor. Returns whether both agree."""
+        sink = stream.sinks[0]
+        local = self.recall_stream(stream.name)
+        is_own = sink.identity is not None and sink.identity.created_ms == self._reader.group.created_ms
+        if (stored := stream.saved) and not (is_own and stored.generation < local.generation):
+            if stored.run == local.run:
+                stream.saved = replace(local, places=stored.places)
+            return stored.run in (local.run, *self._open_runs)
+        if sink.identity is None:
+            stream.saved = None if sink.content.has_records else local
+            return not (local.run or sink.content.has_records)
+        if is_own:
+            stream.saved = _adopt_older_cursor(stream, local) if local.run else local
+        return stream.saved is not None
+
+    @functools.cached_property
+    def _open_runs(self) -> list[str]:
+        """The ids under which the sink may have published an interrupted run."""
+        facts = {name: merge.pick_run_fact(run.facts) for name, run in self._reader.facts.runs.items()}
+        return [fact.origin or name for name, fact in facts.items() if fact and fact.state not in TERMINAL]
+
+
+def _adopt_older_cursor(stream: InspectedStream, local: SavedState) -> SavedState | None:
+    """Take the cursor of a job of version 3.0.0, which has left no bookmark, unless its sink has gone back since."""
+    history = stream.sinks[0].content.history
+    is_current = history.generation == local.generation and history.run >= local.run
+    return replace(local, run="") if is_current and not history.bookmarks else None
+
+
+def is_copy_gone(job: CopyJob, stream: InspectedStream) -> bool:
+    """Check whether the destination was dropped or emptied, although the copy has got further. That voids a cursor."""
+    saved = stream.saved
+    if saved is None or stream.sinks[0].content.has_records or job.task.spec.expect.consumed:
+        return False
+    return saved.cursor is not None or (bool(saved.notes) and job.task.spec.incremental is None)
+
+
+def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> SavedState:
+    """Return the state to restore. Without a cursor, it begins a new generation only if that loses no row."""
+    sink = stream.sinks[0]
+    history = sink.content.history
+    saved = stream.saved or SavedState(is_lost=True)
+    fresh = SavedState(names=saved.names, generation=sink.generation)
+    if sink.mode == "replace" and (saved.is_lost or saved.generation != sink.generation):
+        return replace(fresh, is_lost=True)
+    if is_copy_gone(job, stream) or (saved.is_lost and sink.can_replace and is_expendable(job, sink)):
+        return replace(fresh, generation=max(sink.generation, history.generation + bool(history.run)))
+    if saved.generation < sink.generation and (saved.run or saved.is_lost):
+        return replace(fresh, is_lost=True)
+    return replace(saved.drop_cursor() if reloads else saved, generation=max(saved.generation, sink.generation))
+
+
+def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool) -> BoundNames:
+    """Return the names in the bookmarks. Without one, a copy that hides fields accepts what its destination has."""
+    is_first_run = not any(stream.sinks[0].identity for stream in streams)
+    names = BoundNames()
+    for stream in streams:
+        saved = rename_saved_names(stream)
+        if stream.columns and not (saved.columns or accepts_all):
+            saved = saved.add(BoundNames(columns={stream.name or ONLY_STREAM: stream.columns}))
+        if stream.name:
+            table: Fields = {stream.name: []}
+            saved = saved.add(
+                BoundNames(table) if is_first_run or stream.sinks[0].identity else BoundNames(held_back=table)
+            )
+        names = names.add(saved)
+    return names
+
+
+def attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskReader) -> Job:
+    """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
+    name = job.stream.name if job.stream else ""
+    run = reader.live_run
+    if job.key.kind != "publish":
+        return replace(job, bookmarks={**drafts})
+    if run is None or name not in drafts:
+        return job
+    if streams := run.stream_runs:
+        cursor = streams.compute_cursor(name)
+        planned = streams.plans[name]
+        state = (streams.states or {}).get(name)
+        notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
+        cursor = planned.cursor if cursor is None else cursor
+    else:
+        cursor = advance_cursor(job.cursor, (shard.max_cursor for shard in run.shards.values()))
+        plan = merge.pick_plan(reader.facts.runs[run.name])
+        notes = merge.merge_source_state(reader.facts, run.generation, reader.desired.cursor_revision)
+        notes |= plan.notes if plan else {}
+    totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
+    return replace(
+        job,
+        bookmarks={name: replace(drafts[name], cursor=cursor, notes=notes)},
+        run_names=select_names((run.bound_names or BoundNames()).add(totals.names), name),
+        known=merge_fields(job.known, totals.fields),
+        related=tuple(attach_drafts(other, drafts, reader) for other in job.related),
+    )

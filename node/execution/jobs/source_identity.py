@@ -1,0 +1,105 @@
+"""Decides when two jobs read the same source, and so share a bookmark in their sink.
+
+A source is its server, database and table or query, or else its absolute path or URL, together with its transforms and
+its cursor field. It does not matter how a job connects, or which other tables it copies. Two accounts of an API can
+share a URL, so their credentials count too, unless the user has named the job.
+"""
+
+import functools
+import hashlib
+from collections.abc import Sequence
+from typing import Any
+
+from collect_node.plugin import Source
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import BookmarkDraft
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import hash_parts
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.effective import drop_operational_options, has_keys_in_all_sinks
+from node.spec.masks import hides_cursor, hides_field, hides_values
+from node.spec.model import split_path
+from node.spec.streams import choose_cursor_field, merge_stream_rules
+from node.systems import find_table_option
+from plugins.capabilities import IdentifiesServer, ServerIdentity
+from plugins.registry import PluginRegistry
+from plugins.tables.names import ALL_SCHEMAS, split_name
+from plugins.traits import get_traits
+
+_ITERATIONS = 20_000
+"""Of PBKDF2 (RFC 8018), so that the digest in a sink does not help to guess a password."""
+
+
+def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
+    """A change stream has its position in its checkpoints, and a crawl keeps its pages in the cache of the node."""
+    source = registry.get_source(spec.source["plugin"])
+    if len(spec.sink) != 1 or spec.limit or spec.mode == "range" or source.captures_changes or source.compares_runs:
+        return False
+    return registry.get_sink(spec.sink[0]["plugin"]).keeps_bookmarks
+
+
+async def draft_bookmarks(
+    plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
+) -> dict[str, BookmarkDraft]:
+    """Identify the source of each stream. `is_piped`: its path is a temporary one."""
+    table = plugins.facts.spec.source
+    options = drop_operational_options(type(source), table)
+    options = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, *source.stream_filters)}
+    if is_piped:
+        options |= {"path": "", "folder": ""}
+    elif "://" not in (path := str(options.get("path", "://"))):
+        root, relative = split_path(path)  # a link keeps its name, because it may lead to another file each day
+        options["path"] = ascii((plugins.process_host.roots.folders[root] / relative).as_posix())
+    connection = plugins.credentials.read_connection(table)
+    tunnel = (connection and connection.info.ssh) or ""
+    address = hash_parts(options.pop("url", ""), tunnel.rpartition("@")[2])
+    server = await source.identify_server() if isinstance(source, IdentifiesServer) else ServerIdentity()
+    common = [server.database or address, "" if is_named else _hash_account(table, source, address)]
+    return {
+        stream.facts.stream_name: BookmarkDraft(
+            source=hash_parts(common, _describe_stream(stream, options, server.schema)),
+            places=(address, hash_parts(server.instance)),
+            is_hidden=await _may_reveal_values(stream, source),
+        )
+        for stream in streams
+    }
+
+
+def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema: str) -> list[object]:
+    """Return what is equal whether a table is copied alone or with others."""
+    facts = stream.facts
+    if facts.stream_name:
+        options = options | {find_table_option(facts.source) or "stream": facts.stream_name}
+    if default_schema:
+        place = (options.get("schema") or default_schema, options.get("table", ""))
+        schema, table = split_name(place[1], default_schema) if place[0] == ALL_SCHEMAS else place
+        options = options | {"schema": schema, "table": table}
+    spec = facts.task_spec
+    field = choose_cursor_field(spec, merge_stream_rules(spec, facts.stream_name))
+    find = facts.registry.get_transform
+    steps = [drop_operational_options(find(step["plugin"]), step) for step in facts.spec.transform]
+    filters = [] if facts.stream_name else [spec.streams, *map(spec.source.get, facts.source_class.stream_filters)]
+    return [options, steps, spec.mode, field, spec.incremental and spec.incremental.start, [*filter(None, filters)]]
+
+
+def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
+    is_http = str(table.get("url") or table.get("path")).startswith(("http://", "https://"))
+    account = [sorted(source.context.secrets), table.get("headers"), table.get("auth")]
+    if not ((is_http or get_traits(table).runs_program) and any(account)):
+        return ""
+    return hashlib.pbkdf2_hmac("sha256", hash_parts(account).encode(), salt.encode(), _ITERATIONS).hex()
+
+
+async def _may_reveal_values(stream: JobPlugins, source: Source) -> bool:
+    """Check whether the state of a stream may hold a hidden value. That of files and offsets has no values of rows."""
+    facts = stream.facts
+    spec = facts.task_spec
+    if not hides_values(spec) or facts.spec.mode == "full" or (source.tracks_changes and not spec.incremental):
+        return False
+    if hides_cursor(spec, facts.stream_name):
+        return True
+    if not source.deduplicates_overlap or (has_keys_in_all_sinks(facts.spec) and not facts.get_sink_traits(0).is_log):
+        return False
+    key = spec.source.get("key") or (await source.describe_stream(facts.stream_name)).schema.key  # see `BoundaryState`
+    is_hidden = functools.partial(hides_field, spec, facts.stream_name)
+    return not key or any(map(is_hidden, [key] if isinstance(key, str) else key))

@@ -1,0 +1,146 @@
+"""Builds the bookmark that a run of `collect copy` leaves in its sink, and reads its state back.
+
+Only a job with `Job.bookmarks` leaves one. See `collect_node.plugin.bookmarks` for the part of the sink.
+
+Invariant: a cursor or a source state that may hold a hidden value is encrypted with the `mask_key`, or left out.
+"""
+
+import contextlib
+import hashlib
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Checkpoint, CollectError, SinkHistory
+from collect_node.plugin.bookmarks import decode_bookmarks
+from collect_node.plugin.data import Bookmark
+from collect_node.plugin.ordering import advance_cursor
+from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
+from node.execution.host.checkpoints import CheckpointCipher
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.spec.masks import list_mask_secrets
+from node.spec.streams import list_all_transforms, merge_stream_rules
+from state.facts import BoundNames, Fields, StreamPlan, merge_fields
+
+
+class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the runs of one stream pass on to the next. Its JSON is `Bookmark.state`.
+
+    Attributes:
+        run, generation: Those of the last published run.
+        cursor, notes, names, known: See `Job`.
+        sealed: The cursor and the notes, encrypted.
+        is_lost: They are unknown, because they were left out or their key is gone.
+        settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
+            `rules`, a digest of what the user has said about them, stays the same.
+        places: See `BookmarkDraft`.
+
+    """
+
+    run: str = ""
+    generation: int = 0
+    cursor: Any = None
+    notes: dict[str, Any] = {}
+    names: BoundNames = BoundNames()
+    known: Fields = {}
+    sealed: Any = None
+    is_lost: bool = False
+    settings: StreamPlan | None = None
+    rules: str = ""
+    places: tuple[str, ...] = ()
+
+    def drop_cursor(self) -> "SavedState":
+        return replace(self, cursor=None, notes={}, is_lost=True)
+
+
+def hash_parts(*parts: object) -> str:
+    return hashlib.blake2b(msgspec.json.encode(parts, order="deterministic"), digest_size=12).hexdigest()
+
+
+def get_draft(job: Job) -> BookmarkDraft | None:
+    return job.bookmarks.get(job.stream.name if job.stream else "") if job.bookmarks else None
+
+
+def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
+    """Return a job that plans, prepared to publish this plan itself."""
+    if (draft := get_draft(job)) is None:
+        return job
+    return replace(job, bookmarks={job.stream.name if job.stream else "": replace(draft, notes=job.notes | plan.notes)})
+
+
+def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | None:
+    """Build the bookmark of the job's run. `end`: that of its only shard, if this job has run it."""
+    facts = plugins.facts
+    job = facts.job
+    if (draft := get_draft(job)) is None or job.past is None or not job.complete:
+        return None
+    names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)
+    plan = job.stream or StreamPlan("", cursor_field=job.since.field if job.since else "")
+    state = SavedState(
+        names=select_names(names, facts.stream_name),
+        known=select_fields(merge_fields(job.known, plugins.new_fields), facts.stream_name),
+        settings=StreamPlan("", mode=facts.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
+        rules=_hash_rules(facts),
+        places=draft.places,
+    )
+    if job.mode != "full":
+        state = replace(state, cursor=draft.cursor if end is None else _find_cursor(job, end), notes=draft.notes)
+        if (cipher := _create_cipher(plugins)).encrypts:
+            state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
+        elif draft.is_hidden:
+            state = state.drop_cursor()
+    return Bookmark(
+        source=draft.source,
+        run=job.sink_run,
+        generation=job.generation,
+        after=None if job.mode == "full" else job.past.last_run,
+        state=msgspec.json.encode(state).decode(),
+    )
+
+
+def _find_cursor(job: Job, end: Checkpoint) -> Any:
+    """Compute the cursor as the steward will, when it gets the report."""
+    if job.since and job.since.field:
+        return advance_cursor(job.cursor, [end.max_cursor])
+    if end.position is None:
+        return job.since and job.since.value
+    return end.position if job.since or job.key.kind == "solo" else None
+
+
+def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> SavedState | None:
+    """Return the state in the bookmark of a source; None if the published rows have none."""
+    bookmark = decode_bookmarks(history.bookmarks).get(source)
+    if bookmark is None or bookmark.generation != history.generation:
+        return None
+    state = SavedState(is_lost=True)
+    with contextlib.suppress(msgspec.DecodeError, CollectError):
+        state = msgspec.json.decode(bookmark.state, type=SavedState)
+        if state.sealed:
+            cursor, notes = _create_cipher(plugins).decrypt(state.sealed)
+            state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
+    if state.settings and state.rules != _hash_rules(plugins.facts):
+        state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
+    return replace(state, run=bookmark.run, generation=bookmark.generation)
+
+
+def _create_cipher(plugins: JobPlugins) -> CheckpointCipher:
+    secrets = list_mask_secrets(list_all_transforms(plugins.facts.task_spec))
+    key = "\0".join(sorted(map(plugins.credentials.read_first_secret, secrets)))
+    return CheckpointCipher(key=key, encrypts=bool(key))
+
+
+def _hash_rules(facts: JobFacts) -> str:
+    rule = merge_stream_rules(facts.task_spec, facts.stream_name)
+    sink = facts.task_spec.sink[0]
+    return hash_parts(facts.stream_name, rule.mode, rule.key, sink.get("mode"), sink.get("key"))
+
+
+def select_names(names: BoundNames, stream: str) -> BoundNames:
+    return BoundNames(*(select_fields(part, stream) for part in msgspec.structs.astuple(names)))
+
+
+def select_fields(fields: Fields, stream: str) -> Fields:
+    """Leave out the other streams. A key that begins with NUL stands for the whole task."""
+    return {key: names for key, names in fields.items() if stream in ("", key) or key.startswith("\0")}

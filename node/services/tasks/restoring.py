@@ -1,0 +1,74 @@
+"""Gives a new task the state that its sink has kept in bookmarks.
+
+The state becomes a `RunSummary`, as if the task had made the earlier runs itself and had pruned them since. So no other
+code must know where it came from. `collect copy` does that whenever its state folder and its sink disagree.
+"""
+
+import functools
+from collections.abc import Sequence
+
+from msgspec.structs import astuple, replace
+
+from node.core.task_view import TaskReader
+from node.core.user_facts import FactWrite
+from node.execution.host.binding import ONLY_STREAM
+from node.execution.jobs.inspection import InspectedStream
+from node.execution.pipeline.bookmarks import SavedState
+from state.facts import (
+    BoundNames,
+    CarriedState,
+    Fields,
+    RunSummary,
+    StreamState,
+    make_fact_key,
+    merge_fields,
+    split_into_fragments,
+)
+
+
+def summarize_streams(streams: Sequence[InspectedStream]) -> RunSummary:
+    """Summarize the `saved` state of the streams. The task must get the generation of the only entry in `collected`."""
+    carried = CarriedState("", 0, 0)
+    names = BoundNames()
+    states = []
+    for stream in streams:
+        if (saved := stream.saved) is None:
+            continue
+        names = names.add(rename_saved_names(stream))
+        known = merge_fields(carried.fields, _rename_fields(saved.known, stream.name) if stream.name else saved.known)
+        if not (stream.plan and stream.name):
+            carried = CarriedState(saved.run, saved.generation, 0, saved.cursor, saved.notes, published=saved.run)
+        carried = replace(carried, fields=known)
+        if stream.plan:
+            states.append(_build_stream_state(stream, saved))
+    return RunSummary(collected=[carried], streams=states, names=names or None)
+
+
+def _build_stream_state(stream: InspectedStream, saved: SavedState) -> StreamState:
+    assert stream.plan is not None
+    used = saved.settings or stream.plan
+    plan = replace(stream.plan, mode=used.mode, cursor_field=used.cursor_field, sinks=used.sinks)
+    with_records = saved.run if stream.sinks[0].content.has_records else ""
+    return StreamState(
+        replace(plan, generation=saved.generation), "", saved.cursor, saved.notes, saved.run, with_records
+    )
+
+
+def rename_saved_names(stream: InspectedStream) -> BoundNames:
+    """A table may have been copied alone before, and with others now, or the other way round."""
+    names = stream.saved.names if stream.saved else BoundNames()
+    if stream.name:
+        return BoundNames(*(_rename_fields(part, stream.name) for part in astuple(names)))
+    return names.add(BoundNames(_rename_fields(names.columns, ONLY_STREAM), _rename_fields(names.bound, "")))
+
+
+def _rename_fields(fields: Fields, stream: str) -> Fields:
+    renamed = ({key if key.startswith("\0") else stream: names} for key, names in fields.items())
+    return functools.reduce(merge_fields, renamed, {})
+
+
+def build_summary_writes(reader: TaskReader, summary: RunSummary) -> list[FactWrite]:
+    task = reader.id
+    summary = replace(summary, number=1, writer=reader.core.writer)
+    key = make_fact_key("s", task.batch, task.group_index, summary.name, reader.core.writer)
+    return [(task.batch, *fragment) for fragment in split_into_fragments(key, summary)]
