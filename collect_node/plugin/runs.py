@@ -62,8 +62,8 @@ class Publication(enum.Enum):
 
 
 def rank_run(generation: int, run: str) -> RunRank:
-    """Return the key that sorts runs from old to new."""
-    return (generation, ordering.to_sort_key(run), run)
+    """Return the key that sorts runs from old to new. The run "0" stands for rows that a task has taken over."""
+    return (generation, (-1,) if run == "0" else ordering.to_sort_key(run), run)
 
 
 def select_published_runs(finished_runs: Iterable[FinishedRun]) -> PublishedResult:

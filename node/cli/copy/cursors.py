@@ -95,7 +95,7 @@ def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> Sav
     saved = stream.saved or SavedState(is_lost=True)
     fresh = SavedState(names=saved.names, generation=sink.generation)
     if sink.mode == "replace" and (saved.is_lost or saved.generation != sink.generation):
-        return replace(fresh, is_lost=True)
+        return replace(fresh, generation=sink.generation + sink.content.has_records, is_lost=True)
     if is_copy_gone(job, stream) or (saved.is_lost and sink.can_replace and is_expendable(job, sink)):
         return replace(fresh, generation=max(sink.generation, history.generation + bool(history.run)))
     if saved.generation < sink.generation and (saved.run or saved.is_lost):

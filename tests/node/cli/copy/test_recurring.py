@@ -74,10 +74,11 @@ def test_an_upsert_that_cannot_keep_the_rows_is_refused() -> None:
     read_result("east.db", *arguments, "--full-refresh")
     Path("copy.db").unlink()
     read_result("west.db", *arguments)
-    assert "saved state" in read_error("east.db", *arguments, code=2)[1]
     mask = 'transform=[{"plugin": "fields", "drop": ["at"]}]'
     assert "this copy hides" in read_error("west.db", *arguments, "--set", mask, code=2)[1]
     assert read_ids() == [101]
+    read_result("east.db", *arguments)  # its state folder is of a newer generation than the sink
+    assert read_ids() == [1, 101]
 
 
 def test_two_sources_fill_a_deleted_table_again() -> None:
