@@ -98,7 +98,7 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
     return sink if issubclass(sink, CommitsGroups) else None
 
 
-def replaces_files(facts: JobFacts) -> bool:
+def stages_files(facts: JobFacts) -> bool:
     """Check whether the job is one of several streams that `commit_in_steps` can store.
 
     A node of version 3.0.0 would not call `finish_steps`.
@@ -108,13 +108,13 @@ def replaces_files(facts: JobFacts) -> bool:
         return False
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
     is_staged = issubclass(sink, WritesFiles) and sink.stages_runs and sink.effect is Effect.EXACTLY_ONCE
-    return is_staged and facts.job.mode == "full" and facts.build_sink_context(0).mode == "replace"
+    return is_staged and facts.build_sink_context(0).mode != "upsert"
 
 
 def may_commit_at_once(facts: JobFacts) -> bool:
     """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
     job = facts.job
-    has_sink = find_group_sink(facts) or (job.key.kind == "plan" and replaces_files(facts))
+    has_sink = find_group_sink(facts) or (job.key.kind == "plan" and stages_files(facts))
     if not has_sink or job.past is None or job.resume is not None or job.letters:
         return False
     source = facts.registry.get_source(facts.source)
@@ -337,7 +337,7 @@ class DeferredSinks(ShardSinks):
         except CollectError:
             return False
         shard = plugins.facts.build_sink_context(0)
-        return (sink.plugin.typed or replaces_files(plugins.facts)) and await self._offer(
+        return (sink.plugin.typed or stages_files(plugins.facts)) and await self._offer(
             RunCommit(
                 plugin=sink.plugin.context,
                 shard=shard,

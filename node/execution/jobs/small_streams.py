@@ -38,7 +38,7 @@ from node.execution.jobs.small_runs import (
     run_planned_shard,
 )
 from node.execution.jobs.stream_order import order_by_references
-from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, select_names
+from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft, select_names
 from node.execution.pipeline.progress import ShardProgress
 from plugins.capabilities import (
     AcceptsEncodedRows,
@@ -79,12 +79,15 @@ async def adopt_copied_stream(
 def _may_copy_stream(facts: JobFacts) -> bool:
     """Only the steward applies the limits of a whole run.
 
-    The mesh learns the new cursors when the plan is done. If the run ends before that, the next one reads the same rows
-    again, so a stream with a cursor must upsert. A steward of version 3.0.0 would drop these cursors.
+    The mesh learns the new cursors when the plan is done. If the run ends before that, the next one must not store the
+    same rows again. So a stream with a cursor must upsert, or leave that cursor in a bookmark. A steward of version
+    3.0.0 would drop these cursors.
     """
     job = facts.job
     is_limited = facts.spec.limit or job.min_records or facts.byte_quota is not None
-    is_repeatable = job.mode == "full" or (facts.spec.sink[0].get("mode") == "upsert" and facts.is_mesh_upgraded)
+    draft = get_draft(job)
+    stores_once = facts.spec.sink[0].get("mode") == "upsert" or (draft is not None and not draft.is_hidden)
+    is_repeatable = job.mode == "full" or (stores_once and facts.is_mesh_upgraded)
     return is_repeatable and not is_limited and may_run_in_plan(facts)
 
 

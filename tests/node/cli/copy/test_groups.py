@@ -1,13 +1,16 @@
 """Groups of small tables over several runs, with deleted rows and with kills. A plain SELECT is the judge."""
 
 import os
+import shutil
 import signal
 import subprocess
 from pathlib import Path
 
+import duckdb
 import pytest
 
-from tests.node.cli.copy.conftest import COMMAND, read_result
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_result
+from tests.node.cli.copy.test_many_tables import ONE_BY_ONE
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import Session, connect_session, name_state_table, open_session
 from tests.plugins.sql.writing.test_small_tables import sink
@@ -48,8 +51,8 @@ def test_a_group_deletes_the_rows_that_have_left_the_source(
 
 @pytest.mark.parametrize(
     "flags",
-    [(), ("--incremental", "id")],
-    ids=["replace", "upsert"],
+    [(), ("--incremental", "id"), ("--incremental", "id", "--write-mode", "append")],
+    ids=["replace", "upsert", "append"],
 )
 def test_a_kill_in_the_second_group_neither_loses_nor_repeats_a_row(postgresql: str, flags: tuple[str, ...]) -> None:
     """A lock on the last table holds that group in its transaction, after it has written the other tables."""
@@ -71,8 +74,34 @@ def test_a_kill_in_the_second_group_neither_loses_nor_repeats_a_row(postgresql: 
                 os.killpg(call.pid, signal.SIGKILL)
     assert run_psql(copy, rows) == ["1", "2"] * 50 + ["1"] * 5
 
+    if "append" in flags:  # only the sink knows of the first group
+        shutil.rmtree(locate_state())
     read_result(shop, copy, *flags)
     assert run_psql(copy, rows) == run_psql(shop, rows)
     run_psql(shop, "".join(f"INSERT INTO {name} VALUES (3);" for name in names))
     assert read_result(shop, copy, *flags).warnings == []
     assert run_psql(copy, rows) == run_psql(shop, rows)
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv"])
+def test_a_group_appends_the_files_that_shards_append(postgresql: str, kind: str) -> None:
+    """Later runs find rows with the last cursor value, rows without one, and equal rows."""
+    columns = "version int, price numeric(9, 2), f float8, seen timestamptz, body bytea, doc jsonb, tags int[]"
+    values = """1.10, 'NaN', '2020-01-02 03:04:05.678901Z', 'ab', '{"a": 1.10}', '{1,NULL}'"""
+    names = ("keyed", "keyless")
+    shop = create_database(
+        postgresql, f"CREATE TABLE keyed ({columns}, id serial PRIMARY KEY); CREATE TABLE keyless ({columns})"
+    )
+    for versions in (["1", "2", "NULL"], ["2", "2", "3", "4", "NULL"], [], ["4"]):
+        for version in versions:
+            run_psql(shop, "".join(f"INSERT INTO {name} VALUES ({version}, {values});" for name in names))
+        flags = ("--incremental", "version", "--format", kind)
+        grouped = read_result(shop, "grouped/", *flags)
+        single = read_result(shop, "single/", *flags, *ONE_BY_ONE)
+        assert (grouped.warnings, grouped.changed_values) == (single.warnings, single.changed_values)
+        assert grouped.rows == len(names) * len(versions)
+    for name in names:
+        query = f"SELECT typeof(t), t::text FROM '{{}}/{name}/*.{kind}' t ORDER BY ALL"
+        rows = duckdb.execute(query.format("grouped")).fetchall()
+        assert rows == duckdb.execute(query.format("single")).fetchall()
+        assert [str(len(rows))] == run_psql(shop, f"SELECT count(*) FROM {name}")

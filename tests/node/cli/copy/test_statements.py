@@ -29,7 +29,9 @@ MAX_STATEMENTS = {
     "prepared": 7.4,
     "on_delete": 11.8,
     "three tables": 65,
+    "appended": 7.7,
     "parquet": 4,
+    "appended to parquet": 5.7,
     "migration": 82,
 }
 """For each table, including its share of the statements of the whole command."""
@@ -106,6 +108,17 @@ def test_a_copy_to_parquet(server: str) -> None:
         assert read_result(shop, "lake/").warnings == []
     copied = duckdb.execute("SELECT id || '|' || version FROM 'lake/*/*.parquet'").fetchall()
     assert [row for (row,) in copied] == read_rows(shop)
+
+
+@pytest.mark.parametrize("route", ["appended", "appended to parquet"])
+def test_new_rows_without_a_key(server: str, route: str) -> None:
+    shop = create_database(server, TABLES.replace(" PRIMARY KEY", "") + ROWS)
+    copy = "lake/" if "parquet" in route else create_database(server)
+    arguments = (shop, copy, "--incremental", "version", "--write-mode", "append")
+    read_result(*arguments)
+    run_psql(shop, "".join(f"INSERT INTO {name} VALUES (10, 9), (11, 11);" for name in NAMES[::10]))
+    with bound_statements(server, route):
+        assert read_result(*arguments).rows == 2 * len(NAMES[::10])
 
 
 @pytest.mark.core
