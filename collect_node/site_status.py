@@ -1,9 +1,10 @@
 """Orders sites by their status and sums them up, in the same way for the API, the command line and `collect top`."""
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from collect_node.plurals import format_count
+from collect_node.grouping import group_pairs
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.schema.tasks import SiteSummary
@@ -24,7 +25,6 @@ CRITICAL = frozenset({"buffer full", "blocked", "refused", "failing"})
 """With these, data does not arrive until somebody acts."""
 STATUSES = (*PROBLEM_RULES, "invited", "paused", "online", "revoked")
 """In the order in which they need attention."""
-MAX_NAMES = 3
 
 
 def choose_status(site: Site, tasks: Sequence[SiteTask]) -> str:
@@ -67,20 +67,11 @@ def format_summary(summary: SiteSummary) -> str:
     return f"{format_count(summary.count, 'site')}: {counts}" if summary.count else "no sites"
 
 
-def format_names(names: Sequence[str]) -> str:
-    """Name the first few sites, and count the others."""
-    more = f" and {len(names) - MAX_NAMES:,} more" if len(names) > MAX_NAMES else ""
-    return ", ".join(names[:MAX_NAMES]) + more
-
-
 def list_problem_lines(sites: Iterable[Site], limit: int = 20) -> list[str]:
     """Describe the problems of sites, the most serious first. Sites with the same problem share a line."""
-    names = defaultdict[tuple[str, str], list[str]](list)
-    for site in sites:
-        for problem in site.problems:
-            names[problem.status, problem.text].append(site.name)
+    names = group_pairs(((problem.status, problem.text), site.name) for site in sites for problem in site.problems)
     ranked = sorted(names, key=lambda key: (STATUSES.index(key[0]), -len(names[key])))
-    lines = [f"{format_names(names[key])}: {key[1]}" for key in ranked[:limit]]
+    lines = [f"{abbreviate_names(names[key])}: {key[1]}" for key in ranked[:limit]]
     more = f"and {len(ranked) - limit:,} more; `collect sites show NAME` has all problems of a site"
     return [*lines, more] if len(ranked) > limit else lines
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 
+from collect_node.grouping import group_by
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import ErrorEntry, explain_reload
 
@@ -25,10 +26,10 @@ def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = Fals
 
 
 def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:
-    groups: dict[tuple[str, str, bool], list[ErrorEntry]] = {}
-    for entry in errors:
-        cause = entry.reason if entry.attempt else entry.code  # the reason of a dead letter names its place
-        groups.setdefault((entry.step, cause, entry.attempt > 0), []).append(entry)
+    # A dead letter is grouped by its code, because its reason names its place.
+    groups = group_by(
+        errors, lambda entry: (entry.step, entry.reason if entry.attempt else entry.code, entry.attempt > 0)
+    )
     return [
         f"{_describe_error_location(group)}: {group[0].reason}{_describe_attempts(group)}" for group in groups.values()
     ]

@@ -2,10 +2,23 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
+
+
+class TaskSet(set[asyncio.Task[None]]):
+    """The background tasks that are still running. The event loop alone would let them be garbage collected."""
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(coroutine)
+        self.add(task)
+        task.add_done_callback(self.discard)
+
+    def cancel(self) -> None:
+        for task in self:
+            task.cancel()
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:

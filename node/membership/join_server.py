@@ -39,6 +39,7 @@ from node.security.roster import BadRoster, Roster, RosterEntry
 from node.transport.base import SocketReader, SyncContext
 from node.transport.gate import JOIN_ZAP_DOMAIN
 from node.transport.plane import SocketLimits, bind_server_socket, get_bound_address
+from plugins.concurrency import TaskSet
 
 VERSION = 2
 
@@ -148,7 +149,7 @@ class JoinServer:
         self._reader = SocketReader(self._socket, self._handle_hello)
         self.bound_address = get_bound_address(self._socket)
         self._hooks: JoinHooks
-        self._redeeming: set[asyncio.Task[None]] = set()
+        self._redeeming = TaskSet()
         self._rebinding: asyncio.TimerHandle | None = None
         self.refused = 0
         """hellos that were rejected"""
@@ -158,8 +159,7 @@ class JoinServer:
         self._reader.start()
 
     def close(self) -> None:
-        for task in self._redeeming:
-            task.cancel()
+        self._redeeming.cancel()
         if self._rebinding is not None:
             self._rebinding.cancel()
         self._reader.stop()
@@ -194,9 +194,7 @@ class JoinServer:
         elif len(self._redeeming) >= MAX_REDEEMING:
             self._send_reply(route, JoinRefusal(JoinReason.REFUSED, "too many nodes are joining at once: try again"))
         else:
-            task = asyncio.get_running_loop().create_task(self._redeem_token(route, hello))
-            self._redeeming.add(task)
-            task.add_done_callback(self._redeeming.discard)
+            self._redeeming.start(self._redeem_token(route, hello))
 
     def _send_reply(self, route: bytes, answer: Welcome | JoinRefusal) -> None:
         self.refused += isinstance(answer, JoinRefusal)

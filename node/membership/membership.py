@@ -24,6 +24,7 @@ from node.membership.own_address import Admission
 from node.membership.swim_driver import MembershipConfig, NodeIdentity, SwimDriver
 from node.membership.timer import LoopHeartbeat
 from node.transport.base import SyncContext
+from plugins.concurrency import TaskSet
 
 OnChange = Callable[[Member, MemberState | None], None]
 """(member, its state before, or None if it was unknown)"""
@@ -186,13 +187,12 @@ class Membership:
         try:
             self._driver.start()
             self._ready.set_result(None)
-            saving = asyncio.ensure_future(self._driver.run_autosave())
-            watching = asyncio.ensure_future(self._watch_main_loop())
-            challenging = asyncio.ensure_future(self._driver.watch_for_clones())
+            background = TaskSet()
+            background.start(self._driver.run_autosave())
+            background.start(self._watch_main_loop())
+            background.start(self._driver.watch_for_clones())
             await self._stop.wait()
-            challenging.cancel()
-            saving.cancel()
-            watching.cancel()
+            background.cancel()
         finally:
             await self._driver.close()
 

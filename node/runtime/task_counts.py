@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
+from collect_node.grouping import sum_pairs
 from node.clock import read_boottime
 from node.core.counts import count_tasks
 from node.core.machine import Core
@@ -43,10 +44,10 @@ class TaskCounts:
 
     async def read_user_counts(self) -> Counter[tuple[str, str]]:
         """Count as `read` does, but scheduled tasks whose last run failed count as "failed"."""
-        counts = Counter[tuple[str, str]]()
-        for (tenant, state), number in (await self.read()).items():
-            counts[tenant, "failed" if state == FAILING else state] += number
-        return counts
+        return sum_pairs(
+            ((tenant, "failed" if state == FAILING else state), number)
+            for (tenant, state), number in (await self.read()).items()
+        )
 
     async def _count_all_tasks(self) -> None:
         counts = Counter[tuple[str, str]]()

@@ -37,6 +37,7 @@ from node.remote.session_calls import (
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.effective import decode_spec
+from plugins.concurrency import TaskSet
 
 T = TypeVar("T")
 POLL_SECONDS = 10.0
@@ -89,14 +90,13 @@ class SessionService(Service):
         self._sessions: dict[str, _Session] = {}
         self._waiters: dict[object, list[asyncio.Future[None]]] = {}
         """A session, or None for the number of sessions -> those who wait for it to change."""
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._jobs = TaskSet()
 
     async def run(self) -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            for job in self._jobs:
-                job.cancel()
+            self._jobs.cancel()
 
     @handles
     async def _open_session(self, call: OpenSession) -> str:
@@ -126,8 +126,7 @@ class SessionService(Service):
             await self._wait_for_room(call.owner)
         name = f"{self.host.core.me}-{secrets.token_hex(12)}"
         self._sessions[name] = session = _Session(call.owner, time.monotonic(), call.caller, call.job.key.task)
-        self._jobs.add(job := asyncio.create_task(self._run_job(name, session, call.job)))
-        job.add_done_callback(self._jobs.discard)
+        self._jobs.start(self._run_job(name, session, call.job))
         return name
 
     @handles
@@ -135,8 +134,7 @@ class SessionService(Service):
         name = call.session or f"{self.host.core.me}-{secrets.token_hex(12)}"
         if not call.session:
             self._sessions[name] = _Session(call.site, time.monotonic(), "", call.task, is_reading=True)
-            self._jobs.add(job := asyncio.create_task(self._forget_reading(name)))
-            job.add_done_callback(self._jobs.discard)
+            self._jobs.start(self._forget_reading(name))
         if (session := self._sessions.get(name)) is None or session.is_closed:
             raise build_refusal(410, "session-ended", "the session has ended; open a new one")
         session.used_at = time.monotonic()

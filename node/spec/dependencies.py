@@ -3,13 +3,12 @@
 import graphlib
 from collections.abc import Mapping, Sequence
 
+from collect_node.grouping import group_pairs
+
 
 def sort_tasks(edges: Mapping[str, Sequence[str]]) -> list[str]:
     """Return the names with upstream tasks first. `edges`: name -> its `after`. Raises graphlib.CycleError."""
-    tasks: dict[str, list[str]] = {}
-    for name in edges:
-        for alias in {name, name.partition(".")[0]}:
-            tasks.setdefault(alias, []).append(name)
+    tasks = group_pairs((alias, name) for name in edges for alias in {name, name.partition(".")[0]})
     graph = {name: [task for other in after for task in tasks.get(other, ())] for name, after in edges.items()}
     return list(graphlib.TopologicalSorter(graph).static_order())
 

@@ -29,7 +29,7 @@ from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.placeholders import check_placeholders
-from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
+from node.spec.problems import MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
 from plugins.options.decoding import (
@@ -133,9 +133,8 @@ class PluginChecker:
         connections = self.context.connections
         if not isinstance(name, str) or (info := connections.get(make_connection_key(tenant, name))) is None:
             known = sorted(info.name for info in connections.values() if info.tenant == tenant)
-            near = find_closest_word(str(name), known)
             option = "" if tenant == "default" else f" --tenant {tenant}"
-            remedy = f"did you mean {near!r}?" if near else f"add it: collect connections add NAME URL{option}"
+            remedy = suggest_closest_word(str(name), known, f"add it: collect connections add NAME URL{option}")
             message = f"the tenant {tenant} has no connection {redact_value(name)!r}"
             problems.add(f"{pointer}/connection", message, value=name, allowed=known, remedy=remedy)
             return

@@ -34,6 +34,12 @@ def find_closest_word(word: str, words: Iterable[str]) -> str | None:
     return next(iter(difflib.get_close_matches(word[:64], sorted(words), n=1, cutoff=0.6)), None)
 
 
+def suggest_closest_word(word: str, words: Iterable[str], otherwise: str) -> str:
+    """Return the remedy for an unknown word: the closest known one, or `otherwise` if none is close."""
+    closest = find_closest_word(word, words)
+    return f"did you mean {closest!r}?" if closest else otherwise
+
+
 def redact_value(value: Any) -> Any:
     """Prepare a value for an error message: shorten it, and mask the credentials in a URL."""
     if isinstance(value, str):
@@ -97,8 +103,7 @@ class SpecProblems:
         if self.full:
             return
         known = sorted(words)
-        guess = find_closest_word(word, known)
-        remedy = f"did you mean {guess!r}?" if guess else None
+        remedy = suggest_closest_word(word, known, "") or None
         self.add(pointer, f"unknown {what} {redact_value(word)!r}", value=word, allowed=known, remedy=remedy)
 
     def add_unknown_key(self, pointer: str, key: str, keys: Iterable[str]) -> None:
@@ -106,8 +111,7 @@ class SpecProblems:
         if self.full:
             return
         known = sorted(keys)
-        guess = find_closest_word(key, known)
-        remedy = f"did you mean {guess!r}?" if guess else "remove it"
+        remedy = suggest_closest_word(key, known, "remove it")
         self.add(f"{pointer}/{escape_pointer(key)}", f"unknown key {redact_value(key)!r}", allowed=known, remedy=remedy)
 
     def has_error_at(self, pointer: str) -> bool:

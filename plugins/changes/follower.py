@@ -69,7 +69,7 @@ from plugins.changes.log import (
     Truncate,
 )
 from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE, TableStops
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import find_nearest_name, suggest_nearest_name
 from plugins.records.messages import to_idle_seconds
 
 WINDOW_SECONDS = 0.2
@@ -487,8 +487,7 @@ class LogFollower:
         known = self._listed | self._position.tables.keys()
         for name in sorted(self._task.named_tables - known):
             if not (self._task.get_rules(name).skip and self._position.tables):  # a skipped table may be dropped later
-                near = find_nearest_name(name, known)
-                hint = f"did you mean {near}?" if near else "correct it, or use a wildcard for a table that comes later"
+                hint = suggest_nearest_name(name, known, "correct it, or use a wildcard for a table that comes later")
                 raise Permanent(f"has no table {name!r}, which [streams] names; {hint}", code="options")
 
     def _selects_table(self, name: str) -> bool:

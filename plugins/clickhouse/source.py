@@ -35,7 +35,7 @@ from plugins.clickhouse.columns import (
 from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.options.kinds import LOGIN
 from plugins.reading.snapshots import hash_columns, require_planned_columns
 from plugins.tables.names import INTERNAL_PREFIX
@@ -129,9 +129,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
     async def _require_table(self, name: str) -> Table:
         if (table := await describe_rows(self._db, name)) is None:
             known = await self.list_streams()
-            hint = (
-                f"did you mean {near}?" if (near := find_nearest_name(name, known)) else f"it has: {', '.join(known)}"
-            )
+            hint = suggest_nearest_name(name, known, f"it has: {', '.join(known)}")
             hint = hint if known else f"it is empty; check the database in {THE_URL}"
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         return table

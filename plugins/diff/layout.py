@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Batch, Columns, Field, JsonText, Type, types
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.context import SITE
@@ -109,9 +110,7 @@ class RowLayout:
         """Return the records of a batch as a table of this layout."""
         records = batch.records
         names = _list_names(batch)
-        spellings: dict[str, list[str]] = {}
-        for name in names:
-            spellings.setdefault(self._fold(name), []).append(name)
+        spellings = group_by(names, self._fold)
         others = [name for name in names if self._fold(name) not in self._known]
         if is_source:
             self._given |= {*spellings, *[OTHER_FIELDS] * bool(others)}

@@ -19,6 +19,7 @@ from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.typedef import Record
 
+from collect_node.grouping import group_by
 from plugins.iceberg import schemas
 from plugins.iceberg.files import TableFiles
 from plugins.lakes.table import DataFile, TableCommit
@@ -89,9 +90,7 @@ class Manifests:
         if old.spec() != new.spec() or old.schema().fields != new.schema().fields[: len(old.schema().fields)]:
             # As in REPLACE TABLE: the old partitions may not fit the new columns.
             moved = [entry for entry in moved if entry.status != ManifestEntryStatus.DELETED]
-        by_spec = defaultdict[int, list[ManifestEntry]](list)
-        for entry in (*moved, *added):
-            by_spec[entry.data_file.spec_id].append(entry)
+        by_spec = group_by([*moved, *added], lambda entry: entry.data_file.spec_id)
         written = [self._write_manifest(new, spec_id, entries, snapshot_id) for spec_id, entries in by_spec.items()]
         output = self._files.new_output(f"{self._files.location}/metadata/snap-{snapshot_id}-0-{uuid.uuid4()}.avro")
         parent_id = parent.snapshot_id if parent else None

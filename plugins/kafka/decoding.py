@@ -8,6 +8,7 @@ import base64
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Columns, Field, Permanent, Record, Rejected, Schema
 from collect_node.plugin.types import NULL, Type, widen_type
 from collect_node.plugin.values import infer_type
@@ -96,10 +97,7 @@ def _merge_schemas(schemas: Iterable[Schema]) -> Schema:
 
 def infer_schema(records: Sequence[Record]) -> Schema:
     """Infer the types of a sample, so that all shards of a run give the same ones."""
-    columns: dict[str, list[object]] = {}
-    for record in records:
-        for name, value in record.items():
-            columns.setdefault(name, []).append(value)
+    columns = group_pairs(pair for record in records for pair in record.items())
     if len(columns) > MAX_FIELDS:
         return Schema()
     return Schema(tuple(Field(name, infer_type(values), inferred=True) for name, values in columns.items()))

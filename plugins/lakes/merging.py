@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_same_column_error
@@ -392,10 +393,8 @@ class TableEdit:
 
     def compact_files(self, threshold: int) -> None:
         """Merge the small files of each partition that has at least `threshold` of them."""
-        partitions: dict[tuple[Any, ...], list[DataFile]] = {}
-        for file in self._files.values():
-            if file.size < SMALL_FILE_BYTES:
-                partitions.setdefault(tuple(map(file.partition.get, self._partition)), []).append(file)
+        small_files = (file for file in self._files.values() if file.size < SMALL_FILE_BYTES)
+        partitions = group_by(small_files, lambda file: tuple(map(file.partition.get, self._partition)))
         for small in (files for files in partitions.values() if len(files) >= threshold):
             for files in _group_items(small, lambda file: file.size, TARGET_FILE_BYTES):
                 if len(files) > 1:

@@ -24,7 +24,7 @@ from plugins.network.net import (
     resolve_host,
 )
 from plugins.network.tls import create_client_context, join_client_files
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
@@ -140,9 +140,8 @@ class MongoConnection:
         wanted = name or self._options.collection
         known = [collection.name for collection in await self.list_collections()]
         if wanted not in known:
-            near = find_nearest_name(wanted, known)
             available = f"it has: {', '.join(known)}" if known else f"it is empty; check the database in {THE_URL}"
-            hint = f"did you mean {near}?" if near else available
+            hint = suggest_nearest_name(wanted, known, available)
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")
         return await self.get_collection(wanted)
 

@@ -17,6 +17,7 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Batch, Record, times
 from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
@@ -94,9 +95,7 @@ class CollectionCopy:
             if any(isinstance(value, dict | list) for key in keys for value in key):
                 return [{}]  # MongoDB compares the fields of objects in their order, which a key does not keep
             matches = [self._match_key(key, numbers=True) for key in keys]
-            return [
-                {"$or": matches[start : start + KEYS_PER_QUERY]} for start in range(0, len(matches), KEYS_PER_QUERY)
-            ]
+            return [{"$or": chunk} for chunk in chunk_by_count(matches, KEYS_PER_QUERY)]
         limits = {
             test: bound for test, bound in (("$gt", selection.above), ("$lte", selection.up_to)) if bound is not None
         }

@@ -19,6 +19,7 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
 from collect_node.plugin.errors import DestinationNames
@@ -248,9 +249,7 @@ class ChangeCollections:
     ) -> None:
         from pymongo.errors import BulkWriteError
 
-        by_collection: dict[str, list[Any]] = {}
-        for write in writes:
-            by_collection.setdefault(write.collection, []).append(write.operation)
+        by_collection = group_pairs((write.collection, write.operation) for write in writes)
 
         async def store(session: Any) -> None:
             change = {"$inc": {"transactions": 1}, "$set": {"swaps": [*swaps]}}

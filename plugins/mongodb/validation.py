@@ -6,6 +6,7 @@ from typing import Any
 import bson
 from bson.raw_bson import RawBSONDocument
 
+from collect_node.grouping import chunk_by_size
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.staging import POSITIONS
 from plugins.mongodb.types import OBJECT_ID
@@ -48,17 +49,10 @@ async def find_invalid(target: Collection, validator: Mapping[str, Any], documen
 
     MongoDB 4.4 lacks `$documents`, so they take the place of a document of `POSITIONS`, which must have one.
     """
-    chunks: list[list[RawBSONDocument]] = [[]]
-    size = 0
-    for data in documents:
-        if size and size + len(data) > QUERY_BYTES:
-            chunks.append([])
-            size = 0
-        chunks[-1].append(_add_id(data))
-        size += len(data)
+    sent = [_add_id(data) for data in documents]
     positions: Any = target.database[POSITIONS].with_options(codec_options=RAW_OPTIONS)
     invalid = set[bytes]()
-    for chunk in chunks:
+    for chunk in chunk_by_size(sent, lambda document: len(document.raw), QUERY_BYTES):
         steps = [
             {"$limit": 1},
             {"$project": {"document": {"$literal": chunk}}},
@@ -67,7 +61,6 @@ async def find_invalid(target: Collection, validator: Mapping[str, Any], documen
             {"$match": {"$nor": [validator]}},
         ]
         invalid |= {bytes(document.raw) async for document in await positions.aggregate(steps)}
-    sent = (document for chunk in chunks for document in chunk)
     return [index for index, document in enumerate(sent) if document.raw in invalid]
 
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
+from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.remedies import Phrase, Remedy
@@ -1313,9 +1314,7 @@ def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str
 
     `rows`: from SHOW INDEX: table, non-unique, name, place, column, direction, cardinality, prefix, packed, null.
     """
-    parts_by_index: dict[str, list[Row]] = {}
-    for row in rows:
-        parts_by_index.setdefault(row[2], []).append(row)
+    parts_by_index = group_by(rows, lambda row: row[2])
     whole = dict[str, TableIndex]()
     prefixed = dict[str, TableIndex]()
     for name, parts in parts_by_index.items():

@@ -60,6 +60,12 @@ class OptionErrors(CollectError):
         self.problems = problems
 
 
+def suggest_nearest_name(name: str, known: Iterable[str], otherwise: str) -> str:
+    """Return the remedy for an unknown name: the most similar known one, or `otherwise` if none is similar."""
+    near = find_nearest_name(name, known)
+    return f"did you mean {near}?" if near else otherwise
+
+
 def find_nearest_name(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is similar."""
     names = sorted(known)

@@ -16,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import NamedTuple
 
+from plugins.concurrency import TaskSet
 from plugins.sql.database import Database, build_lock_wait_error
 
 MAX_CONNECTIONS = 8
@@ -48,7 +49,7 @@ class ConnectionPool:
         self._label = label
         self._places = asyncio.Semaphore(MAX_CONNECTIONS) if bounded else None
         self._idle: dict[PooledConnection, asyncio.TimerHandle] = {}
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
         self._users = 0
         self._expired_until = 0.0
         self._linger: asyncio.TimerHandle | None = None
@@ -116,9 +117,7 @@ class ConnectionPool:
     def _discard_connection(self, connection: PooledConnection) -> None:
         if timer := self._idle.pop(connection, None):
             timer.cancel()
-        task = asyncio.get_running_loop().create_task(connection.db.close())
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._closing.start(connection.db.close())
 
 
 async def close_pools(shared: Mapping[Hashable, object]) -> None:

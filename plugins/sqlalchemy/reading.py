@@ -17,7 +17,7 @@ from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext,
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.sqlalchemy.columns import (
     adjust_column,
     build_loader,
@@ -83,8 +83,7 @@ class TableReader:
     def __init__(self, db: sa.Connection, context: PluginContext, name: str) -> None:
         if (table := reflect_table(db, context.options.schema, name)) is None:
             known = list_tables(db, context.options.schema)
-            near = find_nearest_name(name, known)
-            hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'no tables'}"
+            hint = suggest_nearest_name(name, known, f"it has: {', '.join(known) or 'no tables'}")
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         self._db = db
         self._context = context

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
 from plugins.mysql.statements import parse_cascades
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.postgresql.catalog import read_tables
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import STATE_MARKER, STATE_SCHEMA, Database, TableSchema
@@ -71,8 +71,7 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
             inventory.findings.append(Finding("loss", "table", name, message, "rename it in the source"))
     for pattern in exclude:
         if not any(matches_name(pattern, name) for name in (*names, *reserved)):
-            near = find_nearest_name(pattern, names)
-            hint = f"did you mean {near}?" if near else "check the name"
+            hint = suggest_nearest_name(pattern, names, "check the name")
             raise Permanent(f"{source.label}: has no table {pattern!r} to leave out; {hint}", code="source-missing")
     selected = []
     for name in names:

@@ -7,6 +7,7 @@ The server reads each table once. A column that needs a check of `value_changes`
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Field
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
@@ -54,8 +55,7 @@ async def check_values(
         change = choose_value_change(source, sink, column.field, target)
         if change and (count := await _count_changed_values(source, table, column, change)):
             findings.append(Finding("loss", change.kind, subject, _count_rows(count, change.problem), change.remedy))
-    for start in range(0, len(tests), TESTS_PER_STATEMENT):
-        chosen = tests[start : start + TESTS_PER_STATEMENT]
+    for chosen in chunk_by_count(tests, TESTS_PER_STATEMENT):
         counts = ", ".join(f"count(CASE WHEN {test.condition} THEN 1 END)" for test in chosen)
         where = " ".join(f"WHEN {test.condition} THEN 1" for test in chosen)
         statement = f"SELECT {counts} FROM {quote_table(source, table)} WHERE CASE {where} END = 1"

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from collect_node.plugin import Permanent
+from collect_node.plurals import abbreviate_names
 from plugins.mysql.dialect import Mysql
 from plugins.mysql.types import find_type_name
 from plugins.sql.database import PLACEHOLDER, Database
@@ -145,9 +146,8 @@ class _SchemaWriter:
             "index-names": (self.renamed, "indexes whose names were taken or too long have new ones: {}", ""),
         }
         for kind, (examples, text, advice) in listed.items():
-            more = f" and {len(examples) - MAX_NAMES} more" if len(examples) > MAX_NAMES else ""
             if examples:
-                yield Finding("note", kind, "", text.format(", ".join(examples[:MAX_NAMES]) + more), advice)
+                yield Finding("note", kind, "", text.format(abbreviate_names(examples, MAX_NAMES)), advice)
 
 
 def _choose_fold(column: SourceColumn, *, is_mysql: bool) -> str:

@@ -11,8 +11,10 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from collect_node.grouping import group_by
 from collect_node.plugin import types
 from collect_node.plugin.types import Field, Type
+from collect_node.plurals import abbreviate_names as abbreviate_names  # noqa: PLC0414 -- for the report of a copy
 
 ObjectKind = Literal[
     "view", "foreign table", "extension table", "large object table", "zero-column table", "sequence", "function",
@@ -26,8 +28,6 @@ STANDALONE_KINDS = (
 """These have a name of their own. All others are parts of a table."""
 UNCOPIED_KINDS = ("extension table", "large object table", "zero-column table")
 """Their rows are not copied, so they are named even if the destination has such a table."""
-MAX_NAMES = 3
-"""Names that a message gives as examples."""
 
 _PLAIN_TYPE = re.compile(r"(tiny|medium|long|n?var|n|bp)?(char|text|[bc]lob|binary)|character( varying)?|bytea")
 """The native types of text and bytes that mean nothing more. Others, such as `inet`, have their own operators."""
@@ -172,14 +172,7 @@ def _name_type(field: Field) -> str:
     return "tinyint(1)" if field.native[1] == "tinyint(1)" else _ARGUMENTS.sub("", field.native[1])
 
 
-def abbreviate_names(names: list[str], limit: int = MAX_NAMES) -> str:
-    """Join the first names, as in "a, b, c and 4 more"."""
-    return ", ".join(names[:limit]) + (f" and {len(names) - limit:,} more" if len(names) > limit else "")
-
-
 def describe_omitted_tables(reasons: Mapping[str, str]) -> str:
     """Name tables that a source leaves out, grouped by their reasons."""
-    groups: dict[str, list[str]] = {}
-    for name, reason in reasons.items():
-        groups.setdefault(reason, []).append(name)
+    groups = group_by(reasons, reasons.get)
     return "tables left out: " + ", ".join(f"{abbreviate_names(names)} ({why})" for why, names in groups.items())

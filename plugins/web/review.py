@@ -7,6 +7,7 @@ from typing import NoReturn
 
 import msgspec
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, PluginContext
 from collect_node.plugin.remedies import Phrase
 from collect_node.plurals import format_count
@@ -175,7 +176,7 @@ class CrawlReview:
         pages = list(by_page)
         step = self._options.concurrency
         uncertain = set[str]()
-        for urls in (pages[first : first + step] for first in range(0, len(pages), step)):
+        for urls in chunk_by_count(pages, step):
             outcomes = await asyncio.gather(*(self._visitor.fetch_page(url, start=False) for url in urls))
             for url, outcome in zip(urls, outcomes, strict=True):
                 if not isinstance(outcome, WebPage):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from collect_node import AsyncClient
+from collect_node.grouping import sum_pairs
 from collect_node.platform.files import open_descriptor
 from collect_node.plurals import format_count
 from collect_node.schema.backup import (
@@ -347,10 +348,7 @@ def _print_restore_plan(
 
 
 def _count_tasks_by_result(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> Counter[str]:
-    counts = Counter[str]()
-    for candidate, answer in zip(candidates, answers, strict=True):
-        counts[answer.result] += candidate.tasks
-    return counts
+    return sum_pairs((answer.result, candidate.tasks) for candidate, answer in zip(candidates, answers, strict=True))
 
 
 def _list_import_refusals(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> list[str]:

@@ -14,10 +14,9 @@ from collect_node import AsyncClient, Unreachable
 from collect_node.client.contexts import ConnectionTarget, get_current_context, list_contexts, resolve_target
 from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
 from collect_node.schema.tasks import NO_NODE
-from collect_node.site_status import format_names
 from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result, print_warning, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
@@ -126,7 +125,7 @@ async def _list_affected_tasks(client: AsyncClient) -> list[str]:
 
 
 def _format_cluster_summary(cluster: Cluster, affected_tasks: list[str]) -> str:
-    affected = f"{format_names(affected_tasks)}; `collect show TASK` has the details" if affected_tasks else None
+    affected = f"{abbreviate_names(affected_tasks)}; `collect show TASK` has the details" if affected_tasks else None
     tasks = "  ".join(f"{count:,} {state}" for state, count in cluster.tasks.items() if count) or "none"
     rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} records/s"
     return format_pairs(

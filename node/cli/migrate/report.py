@@ -10,13 +10,12 @@ from collections.abc import Iterable, Iterator
 from typing import Self
 
 from collect_node.platform.terminal import discard_keys, has_keyboard
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from plugins.migration.record import MigrationRecord, MigrationReport
 from plugins.structure.plan import Finding
-from plugins.tables.definitions import abbreviate_names
 
 _ROUTES = {
     "prepared": "The sink has the application's tables. They stay as they are, and only get the rows.",

@@ -11,8 +11,9 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss, describe_losses
-from collect_node.site_status import format_names, format_summary
+from collect_node.site_status import format_summary
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import confirm_losses
 from node.cli.output import format_changes, print_items, print_warning
@@ -184,7 +185,7 @@ def _print_plans(plans: list[TaskPlan], output: Output) -> None:
         if task.losses:
             details += describe_losses(task.losses).split("\n")
         if task.lost_sites:
-            details.append(f"{format_names(task.lost_sites)} would no longer run it")
+            details.append(f"{abbreviate_names(task.lost_sites)} would no longer run it")
         print("\n  ".join(map(sanitize_text, [f"{task.name}: {verdicts[task.action]}", *details])))
         for warning in task.warnings:
             print_warning(f"{task.name}: {warning}")
@@ -228,5 +229,7 @@ async def _report_other_tasks(client: AsyncClient, specs: Specs, *, has_folder: 
         page = await client.list_tasks(name="?*", tenant=tenant, sort="name", limit=1000)
         names = dict.fromkeys((task.name or "").partition(".")[0] for task in page.items)
         if others := [name for name in names if (tenant, name) not in known]:
-            text = f"without a file here, and left alone: {format_names(others)}; `collect task delete` removes a task"
+            text = (
+                f"without a file here, and left alone: {abbreviate_names(others)}; `collect task delete` removes a task"
+            )
             print(sanitize_text(text), file=sys.stderr)

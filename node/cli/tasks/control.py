@@ -17,9 +17,8 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError, WaitTimeout
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Task, is_selected
-from collect_node.site_status import format_names
 from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
 from node.cli.inputs import ask_confirmation
 from node.cli.output import OutputFormat, format_table, print_warning
@@ -332,7 +331,7 @@ def _print_changed_tasks(tasks: list[Task], request: ControlRequest) -> None:
         line = f"{get_task_label(task)}: {request.action} requested at "
         line += request.site or format_count(len(sites), "site")
         if absent := [site.name for site in sites if site.state != "online"]:
-            line += f"; it reaches {format_names(absent)} when next connected"
+            line += f"; it reaches {abbreviate_names(absent)} when next connected"
         print(line)
 
 

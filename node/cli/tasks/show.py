@@ -9,7 +9,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.diff import DiffResult, describe_stream_diff
 from collect_node.schema.tasks import (
     NO_NODE,
@@ -503,8 +503,7 @@ def build_run_row(run: Run) -> dict[str, Any]:
 def _format_new_fields(fields: Mapping[str, Sequence[str]]) -> str | None:
     """List the first fields, with their streams."""
     names = [f"{stream}.{name}" if stream else name for stream, new_fields in fields.items() for name in new_fields]
-    more = f" and {len(names) - MAX_LISTED_FIELDS} more" if len(names) > MAX_LISTED_FIELDS else ""
-    return ", ".join(names[:MAX_LISTED_FIELDS]) + more or None
+    return abbreviate_names(names, MAX_LISTED_FIELDS) or None
 
 
 def _build_shard_row(shard: Shard, names: NodeNames) -> dict[str, Any]:

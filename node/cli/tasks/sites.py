@@ -9,12 +9,12 @@ from typing import Annotated, Any, Literal
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.schema.tasks import Task
 from collect_node.site_status import (
     describe_task_state,
     explain_site_runs,
-    format_names,
     format_summary,
     list_problem_lines,
     sort_sites,
@@ -287,7 +287,7 @@ async def fetch_site_summaries(client: AsyncClient, tasks: Iterable[Task]) -> No
 def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: bool) -> None:
     """Warn that sites are about to lose tasks, and ask on a terminal. The node itself asks about their backlog."""
     print_warning(
-        f"{format_names(sites)} will no longer run {format_names(tasks)}; "
+        f"{abbreviate_names(sites)} will no longer run {abbreviate_names(tasks)}; "
         "a site then drops the replication slot of such a task, unless it has undelivered records"
     )
     if not yes and sys.stdin.isatty():

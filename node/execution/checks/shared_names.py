@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Sequence
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, CollectContext, CollectRequest, FollowsLog, Permanent, Schema, ShardPlan, Source
 from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.spec import PluginTable
@@ -133,11 +134,12 @@ class _NameSearch:
 
     def _find_unbound_uses(self, tables: Sequence[str]) -> dict[tuple[str, str], list[tuple[str, FieldUse]]]:
         """Map each option and name that has matched in none of these tables to its uses, with their tables."""
-        uses: dict[tuple[str, str], list[tuple[str, FieldUse]]] = {}
-        for table in tables:
-            for use in self._binder.describe_stream(table).uses:
-                if use.is_shared:
-                    uses.setdefault((use.option, use.name), []).append((table, use))
+        uses = group_pairs(
+            ((use.option, use.name), (table, use))
+            for table in tables
+            for use in self._binder.describe_stream(table).uses
+            if use.is_shared
+        )
         return {
             key: places
             for key, places in uses.items()

@@ -35,6 +35,7 @@ from collect_node.plugin.context import SITE, SOURCE_SITE
 from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import Rerun
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
@@ -148,8 +149,7 @@ def suggest_name(name: str, known: Collection[str]) -> str:
 
 
 def _format_names(names: Sequence[str]) -> str:
-    more = len(names) - MAX_LISTED_NAMES
-    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {more} more" if more > 0 else "")
+    return abbreviate_names(names, MAX_LISTED_NAMES)
 
 
 def has_match(use: FieldUse, fields: Collection[str]) -> bool:

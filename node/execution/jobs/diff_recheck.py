@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from collect_node.grouping import chunk_by_count, group_by
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.exact_json import to_json
@@ -46,10 +47,7 @@ def identify_row(difference: RowDifference) -> bytes:
 
 def _group_by_row(differences: Iterable[RowDifference]) -> dict[bytes, list[RowDifference]]:
     """A row has several differences if it has duplicates."""
-    rows: dict[bytes, list[RowDifference]] = {}
-    for difference in differences:
-        rows.setdefault(identify_row(difference), []).append(difference)
-    return rows
+    return group_by(differences, identify_row)
 
 
 def _select_keys(differences: Iterable[RowDifference]) -> RowSelection:
@@ -211,8 +209,7 @@ class RowChecker:
         keys = (
             _select_keys(difference for difference in confirmed if difference.kind != "extra" or not spared).keys or ()
         )
-        for start in range(0, len(keys), REPAIRED_KEYS):
-            part = keys[start : start + REPAIRED_KEYS]
+        for part in chunk_by_count(keys, REPAIRED_KEYS):
             await repair_rows(rows.sink, rows.context, part, rows.read_source, ignored=rows.ignored)
             remaining += (await self._compare_rows(RowSelection(keys=part)))[0].differences
         return [*spared, *(await self.confirm_differences(remaining))[0]]

@@ -48,7 +48,7 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.tables.names import matches_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
@@ -484,8 +484,7 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
         is_needed = not streams.is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
         known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
-            near = find_nearest_name(pattern, names)
-            hint = f"did you mean {near}?" if near else f"it has: {', '.join(names[:50])}"
+            hint = suggest_nearest_name(pattern, names, f"it has: {', '.join(names[:50])}")
             problem = Phrase("no-stream", f"has no stream {pattern!r}, which [streams] names", {"name": pattern})
             raise Permanent(f"{problem}; {hint}", code="options")
     return unmatched

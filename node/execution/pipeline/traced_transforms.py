@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, types
 from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
@@ -31,10 +32,7 @@ class TracedRows(NamedTuple):
 
     def group_records(self) -> dict[int, list[Record]]:
         """Return the results of each record that has any, by its index."""
-        groups: dict[int, list[Record]] = {}
-        for origin, record in zip(self.batch.origins or (), self.batch.records, strict=True):
-            groups.setdefault(origin, []).append(record)
-        return groups
+        return group_pairs(zip(self.batch.origins or (), self.batch.records, strict=True))
 
 
 class _Rejections(DeadLetters):

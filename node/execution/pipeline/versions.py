@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Comparable, Record, Type, ordering, types
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
@@ -132,11 +133,7 @@ def _find_key_type(stored: Batch, name: str) -> Type | None:
 
 def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -> dict[tuple[Any, ...], list[Identity]]:
     """Map each key, as columns of these types store it, to its spellings in the records."""
-    groups: dict[tuple[Any, ...], list[Identity]] = {}
-    for key in keys:
-        if None not in key:
-            groups.setdefault(_convert_key(key, targets), []).append(_identify_key(key))
-    return groups
+    return group_pairs((_convert_key(key, targets), _identify_key(key)) for key in keys if None not in key)
 
 
 def _convert_key(key: Sequence[Any], targets: Sequence[Type | None]) -> tuple[Any, ...]:

@@ -19,6 +19,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Comparable, Record, Schema, Stream
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.values import to_json_value
@@ -276,8 +277,9 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     steps = facts.bind_transforms()
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):
         return []
-    indexes: dict[tuple[str, ...], list[int]] = {}
-    for index, table in enumerate(facts.spec.sink):
-        if table.get("mode") == "upsert" and table.get("key") and not keeps_rows(table):
-            indexes.setdefault(tuple(table["key"]), []).append(index)
+    indexes = group_pairs(
+        (tuple(table["key"]), index)
+        for index, table in enumerate(facts.spec.sink)
+        if table.get("mode") == "upsert" and table.get("key") and not keeps_rows(table)
+    )
     return [FilteredRows(plugins, key, own, is_resumed=is_resumed) for key, own in indexes.items()]

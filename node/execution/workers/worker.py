@@ -11,7 +11,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
@@ -53,6 +53,7 @@ from node.execution.workers.worker_protocol import (
 )
 from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
+from plugins.concurrency import TaskSet
 from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
 from plugins.transforms.function_threads import running_calls
@@ -72,7 +73,7 @@ class NodeConnection(asyncio.Protocol):
         self._bundles: BundleQueue
         self._counters = PluginCounters()
         self._job_runs: dict[JobKey, JobRun] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._calls = WorkerCalls(self._send)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -122,7 +123,7 @@ class NodeConnection(asyncio.Protocol):
         self._bundles = BundleQueue(
             self._host,
             emit=self._report_bundle,
-            schedule=lambda run, _: self._spawn_task(self._run_bundle(run)),
+            schedule=lambda run, _: self._tasks.start(self._run_bundle(run)),
             slow=setup.cadence.member_seconds,
         )
         self._send(Ready())
@@ -133,12 +134,7 @@ class NodeConnection(asyncio.Protocol):
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:
-            self._spawn_task(self._run_job(job_run))
-
-    def _spawn_task(self, coroutine: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._run_job(job_run))
 
     async def _run_job(self, job_run: JobRun) -> None:
         if job_run.job.key.kind == "solo" and self._host.turn.is_over():

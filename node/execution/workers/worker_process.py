@@ -40,6 +40,7 @@ from node.execution.workers.worker_protocol import (
     answer_call,
     encode_frame,
 )
+from plugins.concurrency import TaskSet
 
 HOLD_TIMEOUT = 60.0
 """Seconds after which a worker that has stopped asking about a run no longer counts as holding its snapshot."""
@@ -97,7 +98,7 @@ class Worker(asyncio.Protocol):
         self._disconnected = False
         self._kill_reason: KillReason | None = None
         self._cpu = 0.0
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls = TaskSet()
         self.watchdog = Watchdog()
         self.jobs: dict[JobKey, JobReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
@@ -225,8 +226,7 @@ class Worker(asyncio.Protocol):
                 case PluginLogged(event, fields):
                     self._owner.log(event, **fields)
                 case WorkerCall():
-                    self._calls.add(task := asyncio.create_task(self._answer_call(message)))
-                    task.add_done_callback(self._calls.discard)
+                    self._calls.start(self._answer_call(message))
                 case PluginCounted(counts):
                     self._owner.counters.merge(counts)
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_by
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.change_view import find_change_position
@@ -175,9 +176,7 @@ def silence_matches(silence: Silence, group: AlertGroup) -> bool:
 
 
 def group_symptoms(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> list[AlertGroup]:
-    by_cause: dict[str, list[Symptom]] = {}
-    for symptom in symptoms:
-        by_cause.setdefault(hash_to_id(*symptom[:3]), []).append(symptom)
+    by_cause = group_by(symptoms, lambda symptom: hash_to_id(*symptom[:3]))
     return [_build_symptom_group(name, members, silences) for name, members in by_cause.items()]
 
 
@@ -201,9 +200,7 @@ def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[S
 
 def merge_symptom_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:
     """Merge the groups of all nodes by id. The examples are taken from the nodes in turn."""
-    parts: dict[str, list[AlertGroup]] = {}
-    for group in groups:
-        parts.setdefault(group.id, []).append(group)
+    parts = group_by(groups, lambda group: group.id)
     return {name: _sum_symptom_groups(same) for name, same in parts.items()}
 
 

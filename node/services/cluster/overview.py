@@ -10,6 +10,7 @@ from itertools import zip_longest
 import msgspec
 import psutil
 
+from collect_node.grouping import sum_pairs
 from collect_node.schema.cluster import (
     MAX_LAGGING_TASKS,
     NODE_ROLES,
@@ -64,9 +65,9 @@ class ClusterOverview:
 
     @handles
     async def report_status(self, _: ReadNodeStatus) -> NodeStatus:
-        tasks = Counter[str]()
-        for (_tenant, state), number in (await self._host.counts.read_user_counts()).items():
-            tasks[state] += number
+        tasks = sum_pairs(
+            (state, number) for (_, state), number in (await self._host.counts.read_user_counts()).items()
+        )
         return NodeStatus(
             self.core.copies.count_missing_copies(),
             dict(tasks),

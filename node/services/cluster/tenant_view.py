@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.grouping import sum_pairs
 from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview
 from node.calls import Call, handles
 from node.clock import read_boottime
@@ -55,9 +56,7 @@ class TenantView:
 
     def _take_sample(self) -> CounterSample:
         counters = self._host.run_counters
-        runs = Counter[str]()
-        for (tenant, _), number in counters.runs.items():
-            runs[tenant] += number
+        runs = sum_pairs((tenant, number) for (tenant, _), number in counters.runs.items())
         return CounterSample(read_boottime(), runs, counters.records["written"].copy())
 
     def record_sample(self) -> None:

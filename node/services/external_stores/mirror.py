@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from pyroaring import BitMap
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Finding
 from node.clock import read_boottime, read_wall_ms
@@ -272,8 +273,7 @@ async def _apply_differences(
     store: MirrorStore, table: str, differences: Sequence[RowDifference], *, force: bool = False
 ) -> None:
     """Write and delete rows. `force`: also replace rows that have a higher version."""
-    for start in range(0, len(differences), ROWS_PER_CHUNK):
-        chunk = differences[start : start + ROWS_PER_CHUNK]
+    for chunk in chunk_by_count(differences, ROWS_PER_CHUNK):
         async with asyncio.timeout(STORE_TIMEOUT):
             if deleted_ids := [entry.id for entry in chunk if force or entry.row is None]:
                 await store.delete(table, deleted_ids)

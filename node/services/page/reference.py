@@ -2,10 +2,11 @@
 
 import json
 import re
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from typing import Any
+
+from collect_node.grouping import group_pairs
 
 Schema = dict[str, Any]
 
@@ -35,10 +36,11 @@ PAGE = """<!doctype html>
 
 def render_reference(document: dict[str, Any]) -> str:
     types = document["components"]["schemas"]
-    entries = defaultdict[str, list[str]](list)
-    for path, operations in sorted(document["paths"].items()):
-        for method, operation in operations.items():
-            entries[operation["tags"][0]].append(_render_operation(method, path, operation, types))
+    entries = group_pairs(
+        (operation["tags"][0], _render_operation(method, path, operation, types))
+        for path, operations in sorted(document["paths"].items())
+        for method, operation in operations.items()
+    )
     titles = [*sorted(entries, key=lambda tag: (tag != "tasks", tag)), "types"]
     entries["types"] = [
         _render_entry(name, f"<code>{escape(name)}</code>", [name, *schema.get("properties", ())], _render_type(schema))

@@ -11,6 +11,7 @@ from itertools import chain
 
 import msgspec
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Erasure, Source
 from collect_node.plugin.exact_json import to_text
 from collect_node.schema.tasks import DeletionReport
@@ -101,11 +102,11 @@ class Sweeper:
 
     def _group_slots(self) -> dict[NodeId | None, list[int]]:
         """Return the slots of each steward."""
-        slots: dict[NodeId | None, list[int]] = {}
-        for region in SlotRouter(self._core).list_regions():
-            for slot, steward in enumerate(self._core.list_region_stewards(region), make_slot(region, 0)):
-                slots.setdefault(steward, []).append(slot)
-        return slots
+        return group_pairs(
+            (steward, slot)
+            for region in SlotRouter(self._core).list_regions()
+            for slot, steward in enumerate(self._core.list_region_stewards(region), make_slot(region, 0))
+        )
 
     async def list_task_support(self, request: SweepRequest) -> list[TaskSupport]:
         """Ask all stewards for `ListTaskSupport`. If one does not answer, none is listed, and the sweep reports it."""

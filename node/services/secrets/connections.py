@@ -43,7 +43,7 @@ from node.spec.connections import (
     make_connection_key,
     patch_connection,
 )
-from node.spec.problems import MASK, find_closest_word
+from node.spec.problems import MASK, suggest_closest_word
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.options.masking import MIN_LENGTH_IN_DATA
 
@@ -125,8 +125,8 @@ class ConnectionRoutes:
         """Show a connection, without its credentials."""
         connections = self._host.health.list_connections()
         if (info := connections.get(make_connection_key(owner, name))) is None:
-            near = find_closest_word(name, (info.name for info in connections.values() if info.tenant == owner))
-            remedy = f"did you mean {near!r}?" if near else "`collect connections list` names them"
+            known = (info.name for info in connections.values() if info.tenant == owner)
+            remedy = suggest_closest_word(name, known, "`collect connections list` names them")
             raise build_not_found(f"the tenant {owner} has no connection {name[:64]!r}; {remedy}")
         return self._add_holders(info)
 

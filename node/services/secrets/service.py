@@ -10,6 +10,7 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.schema.access import Secret, SecretChange, TenantPolicy
 from node.api.context import Caller, record_change
@@ -86,10 +87,12 @@ class SecretService(Service):
         """
         policy = self.host.quotas.get_policy(caller.tenant or "") or TenantPolicy()
         live = self.host.core.ownership.get_live_nodes()
-        holders: dict[tuple[str, tuple[str, ...] | None], list[str]] = {}
-        for node, facts in self.host.node_facts.items():
-            for name in facts.secrets if node in live else ():
-                holders.setdefault((name, facts.bindings.get(name)), []).append(facts.name)
+        holders = group_pairs(
+            ((name, facts.bindings.get(name)), facts.name)
+            for node, facts in self.host.node_facts.items()
+            if node in live
+            for name in facts.secrets
+        )
         return [
             Secret(
                 name=name,

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
+from collect_node.grouping import sum_pairs
 from collect_node.plugin import Source
 from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
 from collect_node.schema.losses import Loss
@@ -387,7 +388,5 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
 
 def _add_losses(losses: Sequence[Loss]) -> list[Loss]:
     """Add up the rows of the losses that the shards of one stream have in common."""
-    rows = Counter[Loss]()
-    for loss in losses:
-        rows[msgspec.structs.replace(loss, rows=None)] += loss.rows or 0
+    rows = sum_pairs((msgspec.structs.replace(loss, rows=None), loss.rows or 0) for loss in losses)
     return [msgspec.structs.replace(loss, rows=count) for loss, count in rows.items()]

@@ -4,6 +4,7 @@ import hashlib
 import re
 from collections.abc import Iterable
 
+from collect_node.grouping import group_by
 from collect_node.schema.tasks import DeadLetterGroup, DeadLetterItem
 from node.error_summary import normalize_error
 
@@ -52,9 +53,7 @@ def explain_letters(letters: Iterable[DeadLetterItem]) -> list[DeadLetterItem]:
 
 def group_letters(letters: Iterable[DeadLetterItem]) -> list[DeadLetterGroup]:
     """Group explained dead letters by cause. Returns the `MAX_GROUPS` largest groups."""
-    by_cause: dict[str, list[DeadLetterItem]] = {}
-    for letter in letters:
-        by_cause.setdefault(letter.cause, []).append(letter)
+    by_cause = group_by(letters, lambda letter: letter.cause)
     ranked = sorted(by_cause.items(), key=lambda pair: (-len(pair[1]), pair[0]))
     return [_build_group(group) for _, group in ranked[:MAX_GROUPS]]
 

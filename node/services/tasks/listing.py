@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec import Meta
 from pyroaring import BitMap
 
+from collect_node.grouping import group_by
 from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
@@ -168,9 +169,7 @@ class TaskLists:
         Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
         """
         page = await self._fetch_sorted_page(TaskSelector(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
-        by_cause: dict[str, list[Task]] = {}
-        for task in page.items:
-            by_cause.setdefault(normalize_error(_get_failure_cause(task)), []).append(task)
+        by_cause = group_by(page.items, lambda task: normalize_error(_get_failure_cause(task)))
         ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
         groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
         return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))

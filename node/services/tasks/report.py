@@ -1,11 +1,12 @@
 """Builds the report of a run: where its time went, and its errors by cause."""
 
 import statistics
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Annotated
 
+from collect_node.grouping import group_pairs
 from collect_node.schema.results import NodeTime, RunReport, ShardTime, TargetLatency
 from collect_node.schema.tasks import ErrorEntry, Run, Shard, Task, TaskEndpoint
 from collect_node.site_status import explain_site_runs
@@ -83,10 +84,7 @@ class RunReports:
 
     def _sum_shards_by_node(self, shards: Sequence[Shard]) -> list[NodeTime]:
         names: dict[str, str] = {node: member.meta.name for node, member in self._core.ownership.members.items()}
-        groups: defaultdict[str, list[Shard]] = defaultdict(list)
-        for shard in shards:
-            if shard.node is not None:
-                groups[names.get(shard.node, shard.node)].append(shard)
+        groups = group_pairs((names.get(shard.node, shard.node), shard) for shard in shards if shard.node is not None)
         return [
             NodeTime(
                 node=node,

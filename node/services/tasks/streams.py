@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.tasks import (
@@ -311,12 +312,9 @@ def describe_streams(reader: TaskReader, registry: Registry, max_lag: float = ma
     if find_change_position(reader.live_task):
         _add_table_details(reader, streams, registry)
         return streams
-    history = defaultdict[str, list[StreamRun]](list)
-    for run in reader.list_runs():
-        for name, stream_run in _split_run(reader, run):
-            history[name].append(stream_run)
+    history = group_pairs(pair for run in reader.list_runs() for pair in _split_run(reader, run))
     for stream in streams:
-        _add_history(reader, stream, history[stream.name])
+        _add_history(reader, stream, history.get(stream.name, []))
     return streams
 
 

@@ -16,6 +16,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
+from collect_node.plurals import abbreviate_names
 from node.clock import read_wall_ms
 from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.service import ServiceHost
@@ -42,12 +43,8 @@ class TenantDeletions:
         """Name what the deletion of a tenant removes, one phrase for each kind, such as "sites (north, south)"."""
         owned = {kind: names for service in self._host.services for kind, names in service.list_owned(tenant).items()}
         owned["settings"] = list(self._plan_setting_changes(tenant))
-        phrases = []
-        for kind, names in owned.items():
-            if ordered := sorted(set(names)):
-                more = f" and {len(ordered) - MAX_NAMED:,} more" if len(ordered) > MAX_NAMED else ""
-                phrases.append(f"{kind} ({', '.join(ordered[:MAX_NAMED])}{more})")
-        return phrases
+        ordered = {kind: sorted(set(names)) for kind, names in owned.items()}
+        return [f"{kind} ({abbreviate_names(names, MAX_NAMED)})" for kind, names in ordered.items() if names]
 
     def _plan_setting_changes(self, tenant: str) -> dict[str, Any]:
         settings = self._host.settings

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, NotRequired, TypedDict
 
 from collect_node.plugin.data import FolderReport
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
 from sharding.slots import DEFAULT_REGION, format_slot
@@ -180,8 +180,7 @@ def _choose_folder_remedy(kind: str, what: str, recollect: str) -> str:
 
 
 def _format_ranges(gaps: Sequence[Sequence[Any]]) -> str:
-    listed = ", ".join(f"[{low}, {high})" for low, high in gaps[:3])
-    return f"{listed} and {len(gaps) - 3} more" if len(gaps) > 3 else listed
+    return abbreviate_names([f"[{low}, {high})" for low, high in gaps])
 
 
 SlotHashes = tuple[bytes, bytes]

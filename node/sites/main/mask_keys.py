@@ -6,8 +6,8 @@ A site reports only a slow hash of each key; see `Backlog.mask_keys`.
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.sites import SiteTask
-from collect_node.site_status import format_names
 from node.sites.main.catalog import SiteTaskEntry
 
 
@@ -30,7 +30,7 @@ class MaskKeyComparison:
             if own and len(other) >= len(own):
                 tenant = "" if task.tenant == "default" else f" --tenant {task.tenant}"
                 yield (
-                    f"the mask_key {secret} has another value than at {format_names(other)}, so equal values have "
+                    f"the mask_key {secret} has another value than at {abbreviate_names(other)}, so equal values have "
                     "different hashes in the sink; unless that is intended, store the same value at this site with "
                     f"`collect secrets set {secret}`, then run `collect run {task.name} --site {task.site}{tenant} "
                     "--full-refresh`"

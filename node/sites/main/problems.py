@@ -4,10 +4,10 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup
 from collect_node.schema.sites import Site, SiteProblem, SiteTask, TaskReport
-from collect_node.site_status import CRITICAL, PROBLEM_RULES, STATUSES, format_names
+from collect_node.site_status import CRITICAL, PROBLEM_RULES, STATUSES
 from node.sites.main.catalog import SiteTaskEntry
 
 NEARLY_FULL = 0.8
@@ -82,7 +82,9 @@ def group_task_problems(sites: Iterable[Site], entries: Iterable[SiteTaskEntry])
     for entry in entries:
         by_status = names.get(entry.id, {})
         texts = {
-            status: f"{status}: {format_names([*group])}" for status, group in by_status.items() if status != "online"
+            status: f"{status}: {abbreviate_names([*group])}"
+            for status, group in by_status.items()
+            if status != "online"
         }
         if entry.is_paused_at(""):
             texts.pop("paused", None)  # the state of the task says so

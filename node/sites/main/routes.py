@@ -46,7 +46,7 @@ from node.sites.protocol.service_calls import CheckSiteRunsTask
 from node.sites.protocol.site_tokens import SECRET_LENGTH, SiteToken, hash_credential
 from node.sites.spec.checks import check_labels
 from node.spec.model import RequestBody
-from node.spec.problems import SpecProblems, find_closest_word
+from node.spec.problems import SpecProblems, suggest_closest_word
 
 DEFAULT_LIFE = 7 * 86_400
 MAX_LIFE = 366 * 86_400
@@ -135,8 +135,7 @@ class SiteRoutes:
         site = self._records.find_site(name)
         if site is None or caller.tenant not in (None, site.tenant):
             names = (other.name for other in self._records.by_key.values() if caller.tenant in (None, other.tenant))
-            near = find_closest_word(name[:64], names)
-            remedy = f"did you mean {near!r}?" if near else "`collect sites list` names them"
+            remedy = suggest_closest_word(name, names, "`collect sites list` names them")
             raise build_not_found(f"there is no site {name[:64]!r}; {remedy}")
         return site
 

@@ -26,6 +26,7 @@ from node.sites.protocol.source_calls import SourceReply
 from node.sites.uplink.reports import redact_error
 from node.sites.uplink.sending import Link, Sender
 from node.spec.companions import REQUESTED, Comparison, build_companion
+from plugins.concurrency import TaskSet
 from sharding.ownership import NO_TOKEN
 
 MAX_READINGS = 8
@@ -92,23 +93,21 @@ class SourceReadings:
         self._sender = Sender(link)
         self._find_task = find_task
         self._joined = deque[str](maxlen=MAX_REMEMBERED)
-        self._running: set[asyncio.Task[None]] = set()
+        self._running = TaskSet()
 
     async def run(self) -> None:
         """Wait until cancelled, and then end all sessions."""
         try:
             await asyncio.Event().wait()
         finally:
-            for reading in self._running:
-                reading.cancel()
+            self._running.cancel()
 
     def join_sessions(self, sessions: Mapping[str, str]) -> None:
         """`sessions`: each with the id of its task. Those that find no room are named again in the next answer."""
         for name, task in sessions.items():
             if len(self._running) < MAX_READINGS and name not in self._joined:
                 self._joined.append(name)
-                self._running.add(reading := asyncio.create_task(self._serve_session(name, task)))
-                reading.add_done_callback(self._running.discard)
+                self._running.start(self._serve_session(name, task))
 
     async def _serve_session(self, name: str, task_id: str) -> None:
         main = _MainSession(self._sender, name, task_id)

@@ -18,6 +18,7 @@ import heapq
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, NamedTuple
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Permanent, Record
 from plugins.files.reading.seen_files import UnreadSegments
 from plugins.files.reading.shards import Segment, spread_evenly
@@ -91,9 +92,9 @@ class RecordSamples:
         `min_share`: more than this share of a sample must recur.
         """
         segments = self._unread.new if has_cursor else [*self._unread.replaced, *self._unread.new]
-        by_origin: dict[str, list[Segment]] = {}
-        for segment in filter(self._has_first_record, segments):
-            by_origin.setdefault(self._identify_origin(segment.input_file), []).append(segment)
+        by_origin = group_by(
+            filter(self._has_first_record, segments), lambda segment: self._identify_origin(segment.input_file)
+        )
         for origin, sample in self._superseded.values():
             if sample == []:
                 continue

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from collect_node.grouping import chunk_by_size
 from collect_node.plugin import ShardPlan
 from plugins.files.stores.inputs import InputFile, compute_fingerprint
 
@@ -116,14 +117,4 @@ def spread_evenly(items: Sequence[Item], count: int = SAMPLE_FILES) -> Sequence[
 
 def bundle_segments(segments: Iterable[Segment], size: float) -> Iterator[list[Segment]]:
     """Yield the segments in groups of about `size` bytes."""
-    group: list[Segment] = []
-    group_bytes = 0
-    for segment in segments:
-        if group and (group_bytes + segment.size > size or len(group) == MAX_BUNDLE_FILES):
-            yield group
-            group = []
-            group_bytes = 0
-        group.append(segment)
-        group_bytes += segment.size
-    if group:
-        yield group
+    return chunk_by_size(segments, lambda segment: segment.size, size, max_count=MAX_BUNDLE_FILES)

@@ -3,11 +3,13 @@
 The small parts of a run are merged before it is published. Published files are merged only by `compact_files`.
 """
 
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from collect_node.grouping import chunk_by_size, group_by
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import hash_columns, to_file_name
 from plugins.files.writing.log import PublishedPart, PublishedRun, PublishLog
@@ -107,25 +109,12 @@ class PartMerger:
 
 
 def _group_by_folder(parts: Iterable[PublishedPart]) -> dict[str, list[PublishedPart]]:
-    folders: dict[str, list[PublishedPart]] = {}
-    for part in parts:
-        folders.setdefault(part.file.rpartition("/")[0], []).append(part)
-    return folders
+    return group_by(parts, lambda part: part.file.rpartition("/")[0])
 
 
 def _group_small_parts(parts: Iterable[PublishedPart], small_bytes: int) -> Iterator[list[PublishedPart]]:
     """Group neighbouring small parts. Each large part is a group of its own."""
-    group: list[PublishedPart] = []
-    size = 0
-    for part in parts:
-        if group and (max(part.bytes, group[-1].bytes) >= small_bytes or size + part.bytes > MAX_MERGED_BYTES):
-            yield group
-            group = []
-            size = 0
-        group.append(part)
-        size += part.bytes
-    if group:
-        yield group
+    return chunk_by_size(parts, lambda part: part.bytes if part.bytes < small_bytes else math.inf, MAX_MERGED_BYTES)
 
 
 def _find_compaction_start(parts: Sequence[PublishedPart]) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption
@@ -100,10 +101,7 @@ class Partitioner:
 
     def group_by_folder(self, records: Iterable[Record]) -> dict[str, list[Record]]:
         """Group records by partition folder. Raises RecordError for a record that fits into none."""
-        groups: dict[str, list[Record]] = {}
-        for record in records:
-            groups.setdefault(self.choose_folder(record), []).append(record)
-        return groups
+        return group_by(records, self.choose_folder)
 
     def choose_folder(self, record: Record) -> str:
         """Return the partition folder of a record. Raises RecordError if it fits into none."""

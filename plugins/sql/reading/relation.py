@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.faults import Fault
-from plugins.options.decoding import find_nearest_name
+from plugins.options.decoding import suggest_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 
@@ -202,8 +202,7 @@ async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relatio
 
 
 def _suggest_name(name: str, known: Collection[str]) -> str:
-    near = find_nearest_name(name, known)
-    return f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
+    return suggest_nearest_name(name, known, f"it has: {', '.join(known) or 'none'}")
 
 
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:

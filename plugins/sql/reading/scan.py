@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, Position, Record, Rejected
 from collect_node.plugin.values import to_json_value
 from plugins.concurrency import cancel_and_wait
@@ -179,8 +180,7 @@ class KeysetScan:
         async with contextlib.aclosing(self._read_pages(low, end, count, min(max_bytes, MAX_PAGE_BYTES))) as pages:
             async for page in pages:
                 size = max_records if self._relation.unique else len(page.rows)
-                for start in range(0, len(page.rows), size):
-                    rows = page.rows[start : start + size]
+                for rows in chunk_by_count(page.rows, size):
                     yield page._replace(rows=rows), self._get_end(rows)
 
     async def read_page(self, low: Position, end: Position, count: int, max_bytes: int) -> tuple[RowPage, Position]:
