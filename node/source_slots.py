@@ -2,6 +2,7 @@
 
 import datetime as dt
 import uuid
+from typing import Any
 
 import msgspec
 
@@ -9,7 +10,7 @@ from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import Seconds, StreamSpec, TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.calls import Call, R, handles
 from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
@@ -34,24 +35,22 @@ SLOT_LAG = Setting(
 _DATABASE_KEYS = ("plugin", "url", "connection", "connection_url")
 
 
-class ReleaseSource(Call[str], name="release-source"):
+class SlotCall(Call[R]):
+    """A request about the replication slot of a task."""
+
+    task: str
+    tenant: str
+    spec: bytes
+    owner: str
+    slot: str
+
+
+class ReleaseSource(SlotCall[str], name="release-source"):
     """Any node -> a node that could run the source: call `FollowsLog.release` in a worker. Answer: the error, or ""."""
 
-    task: str
-    tenant: str
-    spec: bytes
-    owner: str
-    slot: str
 
-
-class MeasureSlot(Call[SlotSize | None], name="measure-slot"):
+class MeasureSlot(SlotCall[SlotSize | None], name="measure-slot"):
     """A steward -> a node that could run the source: call `FollowsLog.measure_slot` in a worker. Answer: its result."""
-
-    task: str
-    tenant: str
-    spec: bytes
-    owner: str
-    slot: str
 
 
 class MeasureBacklog(Call[int], name="measure-backlog"):
@@ -157,6 +156,6 @@ class SourceReleases:
             raise build_refusal(503, "no-node", report.error)
         return sum(BacklogJob.read_result(report).values())
 
-    async def _run_job(self, call: ReleaseSource | MeasureSlot, kind: str) -> JobReport:
+    async def _run_job(self, call: SlotCall[Any], kind: str) -> JobReport:
         job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
         return await self._host.run_in_worker(SlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)

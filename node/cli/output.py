@@ -7,7 +7,7 @@ import csv
 import io
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -45,6 +45,11 @@ def should_use_colour() -> bool:
 
 def print_warning(text: str) -> None:
     print(f"warning: {sanitize_text(text)}", file=sys.stderr)
+
+
+def print_warnings(texts: Iterable[str]) -> None:
+    for text in texts:
+        print_warning(text)
 
 
 def print_item(item: T, build_row: Callable[[T], Mapping[str, Any]], form: OutputFormat) -> None:

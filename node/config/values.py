@@ -133,12 +133,7 @@ def make_text_parser(pattern: str, allowed: str) -> Parser:
 
 
 def make_choice_parser(*allowed: str) -> Parser:
-    def parse_value(raw: Any, _base: Path) -> str:
-        if raw not in allowed:
-            raise ValueError("one of " + ", ".join(f'"{name}"' for name in allowed))
-        return str(raw)
-
-    return parse_value
+    return make_text_parser("|".join(map(re.escape, allowed)), "one of " + ", ".join(f'"{name}"' for name in allowed))
 
 
 def make_subset_parser(*allowed: str) -> Parser:
@@ -217,11 +212,16 @@ def parse_texts(raw: Any, _base: Path) -> tuple[str, ...]:
     return tuple(values)
 
 
+def _parse_matching_texts(raw: Any, base: Path, pattern: str | re.Pattern[str], allowed: str) -> tuple[str, ...]:
+    texts = parse_texts(raw, base)
+    if not all(re.fullmatch(pattern, text) for text in texts):
+        raise ValueError(allowed)
+    return texts
+
+
 def parse_https_urls(raw: Any, base: Path) -> tuple[str, ...]:
-    urls = parse_texts(raw, base)
-    if not all(re.fullmatch(r"https://[^\s/@?#]+(/[^\s?#]*)?", url) for url in urls):
-        raise ValueError('a list of HTTPS addresses, such as ["https://collect.example.com:8700"]')
-    return urls
+    allowed = 'a list of HTTPS addresses, such as ["https://collect.example.com:8700"]'
+    return _parse_matching_texts(raw, base, r"https://[^\s/@?#]+(/[^\s?#]*)?", allowed)
 
 
 def parse_networks(raw: Any, base: Path) -> tuple[str, ...]:
@@ -263,25 +263,20 @@ def parse_command(raw: Any, base: Path) -> tuple[str, ...]:
 
 def parse_connection_names(raw: Any, base: Path) -> tuple[str, ...]:
     """Parse names of connections, and return each as NAME@TENANT."""
-    names = parse_texts(raw, base)
-    if not all(re.fullmatch(r"[A-Za-z0-9_-]+(@[a-z0-9-]+)?", name) for name in names):
-        raise ValueError('a list of connections, each as NAME or NAME@TENANT, such as ["lake", "lake@sales"]')
+    allowed = 'a list of connections, each as NAME or NAME@TENANT, such as ["lake", "lake@sales"]'
+    names = _parse_matching_texts(raw, base, r"[A-Za-z0-9_-]+(@[a-z0-9-]+)?", allowed)
     return tuple(name if "@" in name else f"{name}@default" for name in names)
 
 
 def parse_functions(raw: Any, base: Path) -> dict[str, str]:
     """Parse a list of functions. Returns each with the folder in which its path begins."""
-    references = parse_texts(raw, base)
-    if not all(map(REFERENCE.fullmatch, references)):
-        raise ValueError(f"a list of functions, each as {REFERENCE_FORMS}")
+    references = _parse_matching_texts(raw, base, REFERENCE, f"a list of functions, each as {REFERENCE_FORMS}")
     return dict.fromkeys(references, str(base))
 
 
 def parse_package_patterns(raw: Any, base: Path) -> tuple[str, ...]:
-    patterns = parse_texts(raw, base)
-    if not all(re.fullmatch(r"[A-Za-z0-9._*?-]{1,100}", pattern) for pattern in patterns):
-        raise ValueError('a list of package names or patterns without versions, such as ["tap-github", "target-*"]')
-    return patterns
+    allowed = 'a list of package names or patterns without versions, such as ["tap-github", "target-*"]'
+    return _parse_matching_texts(raw, base, r"[A-Za-z0-9._*?-]{1,100}", allowed)
 
 
 def _is_valid_command(words: Any) -> bool:

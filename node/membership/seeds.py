@@ -47,13 +47,6 @@ class ProposeAddresses(Protocol):
         """Suggest that a node may be at one of these join addresses (`host:port`), likeliest first. Cheap to repeat."""
 
 
-class Discovery(Protocol):
-    """A source of join addresses."""
-
-    async def run(self, propose: ProposeAddresses) -> None:
-        """Propose addresses until cancelled. Never raises because of the network or of other hosts' data."""
-
-
 class UnresolvedName(Exception):
     """A name has no address at present. The message names it and says why."""
 

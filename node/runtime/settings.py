@@ -14,7 +14,7 @@ import msgspec
 from node.config.config import KEYS
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.logs import get_logger
-from node.problems import build_refusal, build_validation_error
+from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions
 from node.security.roster import BadRoster
@@ -197,8 +197,7 @@ class MeshSettings:
             revision.validate(0)
         except BadRoster as error:
             problems.add("", str(error), remedy="change fewer keys at once, or use shorter values")
-        if problems.items:
-            raise build_validation_error(problems.items, "the change")
+        problems.refuse_if_invalid("the change")
         return revision
 
     async def update(

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MAX_ERRORS
+from node.problems import MAX_ERRORS, build_validation_error
 from plugins.options.credential_names import Certainty, rate_credential
 
 MASK = "***"
@@ -119,6 +119,11 @@ class SpecProblems:
         if not self.items:
             return False
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)
+
+    def refuse_if_invalid(self, what: str) -> None:
+        """Raise Refused 422 if there are errors. `what`: the subject of the request, such as "the site"."""
+        if self.items:
+            raise build_validation_error(self.items, what)
 
     def raise_if_invalid(self) -> None:
         if self.items:

@@ -34,13 +34,13 @@ def parse_toml(text: bytes) -> Any:
 
 def format_task_file(task: dict[str, Any]) -> str:
     """Write a task as TOML. Raises ValueError if it contains null."""
-    sections = {name: value for name, value in task.items() if _is_table(value) or _is_list_of_tables(value)}
+    sections = {name: value for name, value in task.items() if isinstance(value, dict) or _is_list_of_tables(value)}
     lines = list(_format_pairs({key: value for key, value in task.items() if key not in sections}))
     for name, value in sections.items():
         key = _format_key(name)
         if isinstance(value, list):
             tables = [(f"[[{key}]]", table) for table in value]
-        elif value and all(map(_is_table, value.values())):
+        elif _is_list_of_tables(list(value.values())):
             tables = [(f"[{key}.{_format_key(inner)}]", table) for inner, table in value.items()]
         else:
             tables = [(f"[{key}]", value)]
@@ -49,12 +49,8 @@ def format_task_file(task: dict[str, Any]) -> str:
     return "\n".join(lines).lstrip("\n") + "\n"
 
 
-def _is_table(value: Any) -> bool:
-    return isinstance(value, dict)
-
-
 def _is_list_of_tables(value: Any) -> bool:
-    return isinstance(value, list) and bool(value) and all(map(_is_table, value))
+    return isinstance(value, list) and bool(value) and all(isinstance(item, dict) for item in value)
 
 
 def _format_pairs(table: dict[str, Any]) -> Iterator[str]:

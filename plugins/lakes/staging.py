@@ -240,7 +240,7 @@ class RowBuffer:
                     [_has_null(value, (*path,)) for value in arrow.list_json_values(table[name])], pa.bool_()
                 )
                 _refuse_rows(batch, nulls, f"{name}: has a null inside, where its column is NOT NULL")
-        for name, unit in self._list_partition_fields() if len(table) else ():
+        for name, unit in map(split_time_unit, self._partition) if len(table) else ():
             if (column := self._evolution.schema.index_fields().get(name)) is None:
                 remedy = "check its name" if self._table.options.partition else _NEW_PARTITION_REMEDY
                 raise Permanent(f"partition: the records have no field {name!r}; {remedy}", code="partition")
@@ -256,9 +256,6 @@ class RowBuffer:
         """Spell names as their columns do."""
         columns = {field.name.lower(): field.name for field in self._evolution.schema.fields}
         return [columns.get(name.lower(), name) for name in names]
-
-    def _list_partition_fields(self) -> list[tuple[str, str]]:
-        return [split_time_unit(text) for text in self._partition]
 
     def add_rows(self, table: pa.Table, deletes: pa.Array) -> None:
         if len(table):

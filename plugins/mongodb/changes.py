@@ -39,8 +39,15 @@ from plugins.mongodb.events import (
     to_timestamp,
 )
 from plugins.mongodb.queries import get_comparison_type
-from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points, split_page
-from plugins.mongodb.values import RAW_OPTIONS, decode_native_document, find_non_json_fields, from_position, to_position
+from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points
+from plugins.mongodb.values import (
+    RAW_OPTIONS,
+    decode_native_document,
+    find_non_json_fields,
+    from_position,
+    split_page,
+    to_position,
+)
 from plugins.options.kinds import LOGIN
 
 EVENTS_PER_READ = 2000

@@ -336,15 +336,6 @@ def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _
     return _PageBounds(last, offset, full=count == max_records or offset - start >= size)
 
 
-def split_page(data: bytes) -> list[bytes]:
-    """Return each of the concatenated documents."""
-    documents = []
-    offset = 0
-    while offset < len(data):
-        documents.append(data[offset : (offset := offset + read_document_size(data, offset)[0])])
-    return documents
-
-
 async def find_max_id(collection: Collection) -> Any:
     """Return the highest `_id` in BSON order, or None if there are no documents."""
     document = await collection.find_one({}, {"_id": 1}, sort=[("_id", -1)])

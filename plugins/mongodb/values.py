@@ -80,20 +80,26 @@ read_document_size = struct.Struct("<I").unpack_from
 _LENIENT = JSON_OPTIONS.with_options(unicode_decode_error_handler="replace")
 
 
+def split_page(data: bytes) -> list[bytes]:
+    """Return each of the concatenated documents."""
+    documents = []
+    offset = 0
+    while offset < len(data):
+        documents.append(data[offset : (offset := offset + read_document_size(data, offset)[0])])
+    return documents
+
+
 def decode_documents(data: bytes, options: CodecOptions[Record] = JSON_OPTIONS) -> tuple[list[Record], list[Rejected]]:
     """Decode concatenated BSON documents into records. Documents with text that is not UTF-8 are rejected."""
     with contextlib.suppress(bson.errors.InvalidBSON):
         return bson.decode_all(data, options), []
     good = list[Record]()
     bad = list[Rejected]()
-    offset = 0
-    while offset < len(data):
-        end = offset + read_document_size(data, offset)[0]
+    for document in split_page(data):
         try:
-            good.append(bson.decode(data[offset:end], options))
+            good.append(bson.decode(document, options))
         except bson.errors.InvalidBSON as error:
-            bad.append(Rejected(raw=bson.decode(data[offset:end], _LENIENT), reason=str(error), code="encoding"))
-        offset = end
+            bad.append(Rejected(raw=bson.decode(document, _LENIENT), reason=str(error), code="encoding"))
     return good, bad
 
 

@@ -18,7 +18,7 @@ from plugins.concurrency import wait_for_event
 from plugins.mysql.binlog_charsets import read_collations
 from plugins.mysql.binlog_events import BinlogEvent, EventParser, Rows
 from plugins.mysql.dialect import Mysql
-from plugins.sql.database import PLACEHOLDER
+from plugins.sql.database import PLACEHOLDER, close_on_error
 
 MAX_QUEUED_BYTES = 8 << 20
 """The server is not read while this much waits to be parsed."""
@@ -75,7 +75,7 @@ class BinlogStream(asyncio.Protocol):
         """
         is_mariadb = "MariaDB" in db.connection.server_version
         period = int(HEARTBEAT_SECONDS * 1e9)
-        try:
+        async with close_on_error(db):
             parser = EventParser(await read_collations(db))
             for role in ("master", "source"):
                 await db.execute(
@@ -88,9 +88,6 @@ class BinlogStream(asyncio.Protocol):
                 offset = 4
                 gtids = None
             command = _build_dump_command(file, offset, gtids, server_id)
-        except BaseException:
-            await db.close()
-            raise
         stream = cls(db, parser, timeout)
         stream._transport.write(len(command).to_bytes(4, "little") + command)
         return stream

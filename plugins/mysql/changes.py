@@ -52,7 +52,7 @@ from plugins.mysql.server import MysqlServer
 from plugins.mysql.statements import Cascade, TableName
 from plugins.mysql.transactions import Executed, Gap, Step, TransactionReader
 from plugins.sql.connection import connect_database
-from plugins.sql.database import Database
+from plugins.sql.database import Database, close_on_error
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
 
@@ -97,12 +97,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def open_connection(self) -> Database:
         """The log has a generated invisible primary key even if the server is set to hide it from its catalogue."""
         db = await super().open_connection()
-        try:
+        async with close_on_error(db):
             if await db.fetch_rows(f"SHOW VARIABLES WHERE variable_name = '{_SHOWS_KEYS}' AND value = 'OFF'"):
                 await db.execute(f"SET {_SHOWS_KEYS} = ON")
-        except BaseException:
-            await db.close()
-            raise
         return db
 
     async def shutdown(self) -> None:

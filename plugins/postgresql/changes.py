@@ -91,7 +91,7 @@ from plugins.postgresql.visibility import (
 )
 from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.sql.connection import connect_database
-from plugins.sql.database import PLACEHOLDER, Column, Database
+from plugins.sql.database import PLACEHOLDER, Column, Database, close_on_error
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
@@ -208,11 +208,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     async def open_connection(self) -> Database:
         db = await super().open_connection()
-        try:
+        async with close_on_error(db):
             await self._require_same_server(db)
-        except BaseException:
-            await db.close()
-            raise
         return db
 
     async def _require_same_server(self, db: Database) -> None:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, Type
 
 import msgspec
 
+from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
 from plugins.sql.coercion import ValueCheck, build_fraction_check
@@ -1047,17 +1048,24 @@ class DatabaseWriter(DatabaseRole[D_co]):
         return ""
 
 
+@contextlib.asynccontextmanager
+async def close_on_error(db: Database) -> AsyncIterator[None]:
+    """Close a new connection if the block that prepares it fails, or is cancelled."""
+    try:
+        yield
+    except BaseException:
+        await db.close()
+        raise
+
+
 def split_tables(names: Sequence[str]) -> list[Sequence[str]]:
     """Cut a list of tables into groups that one statement or transaction can take."""
-    return [names[start : start + MAX_GROUP_TABLES] for start in range(0, len(names), MAX_GROUP_TABLES)]
+    return list(chunk_by_count(names, MAX_GROUP_TABLES))
 
 
 def group_rows(rows: Iterable[Row]) -> Mapping[Any, list[Row]]:
     """Group rows by their first value, which is removed. Any other key gives an empty list."""
-    groups = defaultdict[Any, list[Row]](list)
-    for key, *values in rows:
-        groups[key].append(tuple(values))
-    return groups
+    return defaultdict(list, group_pairs((key, tuple(values)) for key, *values in rows))
 
 
 def build_lock_wait_error(message: str) -> Retryable:

@@ -12,10 +12,11 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
+from collect_node.grouping import group_pairs
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.catalog import fetch_qualified_rows
-from plugins.structure.pg_archive import DumpEntry, ObjectId
+from plugins.structure.pg_archive import DumpEntry
 from plugins.structure.plan import Finding
 from plugins.structure.quoting import quote_text
 
@@ -51,15 +52,16 @@ async def keep_revocations(
     identities = [right.identity for right in revoked]
     rows = await fetch_qualified_rows(sink, f"{_PUBLIC_RIGHTS} WHERE identity = ANY({PLACEHOLDER}::text[])", identities)
     in_sink = {_Right(*right): is_held for *right, is_held, _, _ in rows}
-    by_entry = defaultdict[ObjectId, list[_Right]](list)
-    for right, object_id in revoked.items():
-        if right not in in_sink and right.kind != "SCHEMA":  # PUBLIC has no rights in a new schema
-            by_entry[object_id].append(right)
+    by_entry = group_pairs(
+        (object_id, right)
+        for right, object_id in revoked.items()
+        if right not in in_sink and right.kind != "SCHEMA"  # PUBLIC has no rights in a new schema
+    )
     notes = []
     if kept := ", ".join(str(right) for right in revoked if in_sink.get(right)):
         message = f"PUBLIC already has rights in the sink that it lacks in the source: {kept}"
         notes.append(Finding("note", "public-rights", "", message, "revoke them in the sink"))
-    return [new for entry in entries for new in _add_revocations(entry, by_entry[entry.id])], notes
+    return [new for entry in entries for new in _add_revocations(entry, by_entry.get(entry.id, []))], notes
 
 
 def _add_revocations(entry: DumpEntry, rights: Sequence[_Right]) -> Iterator[DumpEntry]:

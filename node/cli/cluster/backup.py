@@ -28,7 +28,7 @@ from collect_node.schema.backup import (
 )
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, sanitize_text
 from node.cli.inputs import ask_confirmation
-from node.cli.output import format_pairs, print_items, print_warning
+from node.cli.output import format_pairs, print_items, print_warnings
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh
 from node.clock import read_wall_ms
 
@@ -169,7 +169,8 @@ def restore_backup(
     _print_restore_plan(
         replay, new, _count_tasks_by_result(candidates, planned), endpoint, resume=resume, settings=settings
     )
-    has_problems = _print_backup_problems(replay.problems + _list_import_refusals(candidates, planned))
+    problems = replay.problems + _list_import_refusals(candidates, planned)
+    print_warnings(problems)
     if not candidates and not settings:
         raise CommandError("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
     if sinks is None and not plan and any(candidate.starts_over for candidate in new):
@@ -180,10 +181,12 @@ def restore_backup(
         if settings:
             call_mesh(endpoint, lambda client: _restore_settings(client, replay))
         done = call_mesh(endpoint, lambda client: _import_restored_tasks(client, new, resume=resume))
-        has_problems |= _print_backup_problems(_list_import_refusals(new, done))
+        refusals = _list_import_refusals(new, done)
+        print_warnings(refusals)
+        problems += refusals
         counts = _count_tasks_by_result(new, done)
         print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
-    return PARTLY if has_problems else OK
+    return PARTLY if problems else OK
 
 
 def _read_identities(file: Path) -> list[str]:
@@ -357,9 +360,3 @@ def _list_import_refusals(candidates: list[RestoreCandidate], answers: list[Impo
         for candidate, answer in zip(candidates, answers, strict=True)
         if answer.result in ("differs", "refused")
     ]
-
-
-def _print_backup_problems(problems: list[str]) -> bool:
-    for problem in problems:
-        print_warning(problem)
-    return bool(problems)

@@ -18,7 +18,7 @@ from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
 from collect_node.schema.tasks import NO_NODE
 from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
-from node.cli.output import format_pairs, format_table, print_result, print_warning, should_use_colour
+from node.cli.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
 
 CONNECT_TIMEOUT = 3.0
@@ -43,8 +43,7 @@ def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
             print(sanitize_text(f"hint: {hint.what}; {hint.remedy}"))
     else:
         print_result(answer, rows, output)
-    for warning in answer.warnings:
-        print_warning(warning)
+    print_warnings(answer.warnings)
 
 
 def watch_meshes(

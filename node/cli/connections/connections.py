@@ -28,7 +28,7 @@ from node.cli import local_connections as local
 from node.cli.access.secrets import Nodes, print_node_results, split_node_names
 from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitize_text
 from node.cli.inputs import load_node_config, parse_value
-from node.cli.output import print_items, print_result, print_warning
+from node.cli.output import print_items, print_result, print_warning, print_warnings
 from node.cli.passwords import name_password_sources, prompt_password
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, Yes, call_mesh, send_confirmed
 from node.cli.text_files import read_text_file
@@ -370,6 +370,5 @@ def _print_local_change(info: ConnectionInfo, done: str, output: Output) -> int:
 
 
 def _print_change(change: ConnectionChange, done: str, output: Output) -> int:
-    for warning in change.warnings:
-        print_warning(warning)
+    print_warnings(change.warnings)
     return print_node_results(change, done, output)

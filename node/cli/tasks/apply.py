@@ -16,7 +16,7 @@ from collect_node.schema.losses import Loss, describe_losses
 from collect_node.site_status import format_summary
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import confirm_losses
-from node.cli.output import format_changes, print_items, print_warning
+from node.cli.output import format_changes, print_items, print_warning, print_warnings
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -222,8 +222,7 @@ async def _apply_tasks(
 async def _report_other_tasks(client: AsyncClient, specs: Specs, *, has_folder: bool) -> None:
     """Name the tasks that keep running although they have no file: removed sinks, and for a folder all others."""
     for label, spec in specs:
-        for warning in await client.check_removed_sinks(spec, label):
-            print_warning(warning)
+        print_warnings(await client.check_removed_sinks(spec, label))
     known = {_identify_task(spec) for _, spec in specs}
     for tenant in sorted({tenant for tenant, _ in known if has_folder}):
         page = await client.list_tasks(name="?*", tenant=tenant, sort="name", limit=1000)

@@ -32,7 +32,7 @@ from node.cli.output import (
     print_item,
     print_items,
     print_result,
-    print_warning,
+    print_warnings,
     should_use_colour,
 )
 from node.cli.session import (
@@ -160,8 +160,7 @@ def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: E
         print(format_task(task, names))
         if diff := call_mesh(endpoint, lambda client: _fetch_last_diff(client, task)):
             print(f"\n{_format_diff_summary(diff)}")
-        for warning in task.warnings:
-            print_warning(warning)
+        print_warnings(task.warnings)
     else:
         print_item(task, build_task_row, output)
     if output == "table" and task.sites and task.sites.count:

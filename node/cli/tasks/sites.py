@@ -30,6 +30,7 @@ from node.cli.output import (
     print_items,
     print_result,
     print_warning,
+    print_warnings,
     should_use_colour,
 )
 from node.cli.session import (
@@ -98,8 +99,7 @@ def add_site(
             "add --allow-connection NAME for each connection of the site that its tasks may read",
         )
         print("\n".join(map(sanitize_text, notes)), file=sys.stderr)
-    for warning in invitation.warnings:
-        print_warning(warning)
+    print_warnings(invitation.warnings)
 
 
 def list_sites(
@@ -193,9 +193,7 @@ def label_site(
             known = _format_labels(before) or "none"
             raise UsageError(sanitize_text(f"{name} has no label with the key {unknown[0]!r}; its labels: {known}"))
         after = before.labels | changes
-        selectors = {}
-        for task in before.tasks:
-            selectors[task.name] = (await client.get_task(task.task)).spec["sites"]
+        selectors = {task.name: (await client.get_task(task.task)).spec["sites"] for task in before.tasks}
         return [task for task, wanted in selectors.items() if not wanted.items() <= after.items()]
 
     if lost := call_mesh(endpoint, list_lost_tasks):

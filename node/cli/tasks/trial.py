@@ -14,7 +14,7 @@ from collect_node.platform.loops import run_standard_loop
 from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
 from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
-from node.cli.output import format_pairs, format_table, print_result, print_warning
+from node.cli.output import format_pairs, format_table, print_result, print_warning, print_warnings
 from node.cli.session import Output
 from node.cli.spec_files import read_specs
 from node.cli.tasks.show import format_streams
@@ -67,8 +67,7 @@ def try_task(
     if settings.source is None:
         settings = _allow_source_host(settings, tasks[0].spec.source)
     result = run_standard_loop(_run_trial(tasks[0], settings, connections, max(1, records), stream))
-    for warning in result.warnings:
-        print_warning(warning)
+    print_warnings(result.warnings)
     folders = {name: str(root.path) for name, root in settings.roots.items()}
     result.sinks = [
         line for task in tasks for line in describe_destinations(task.spec, folders, Registry.from_entry_points())

@@ -55,16 +55,13 @@ class StepRunner:
         allowed = plugins.facts.job.as_caller or (connection is not None and connection.spec.allow_sql)
         if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
-        sink = await plugins.create_sink(index)
-        try:
-            async with asyncio.timeout(step.timeout):
+        async with plugins.open_sink(index) as sink, asyncio.timeout(step.timeout):
+            try:
                 await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout)
-        except Permanent as error:
-            if error.code == "source-missing":  # a table that the step names, not the source of the task
-                error.code = "query"
-            raise
-        finally:
-            await sink.shutdown()
+            except Permanent as error:
+                if error.code == "source-missing":  # a table that the step names, not the source of the task
+                    error.code = "query"
+                raise
 
     async def _run_program(self, step: StepSpec) -> None:
         plugins = self._plugins

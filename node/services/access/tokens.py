@@ -16,7 +16,7 @@ from node.api.route import delete, get, post
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
-from node.problems import build_not_found, build_refusal, build_validation_error
+from node.problems import build_not_found, build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.access_tokens import NAME_PATTERN, AccessTokenRecord, generate_token, hash_access_token
 from node.security.roster import BadRoster
@@ -194,5 +194,4 @@ def _check_token_request(body: AccessTokenBody, own_tenant: str | None) -> None:
     if own_tenant is not None and body.tenant not in (None, own_tenant):
         message = f"your token is for the tenant {own_tenant!r}"
         problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
-    if problems.items:
-        raise build_validation_error(problems.items, "the access token")
+    problems.refuse_if_invalid("the access token")

@@ -4,9 +4,9 @@ Each node answers for the slots that it stewards, with the ranking that a takeov
 """
 
 import asyncio
-from collections import defaultdict
 from functools import lru_cache
 
+from collect_node.grouping import sum_pairs
 from collect_node.schema.cluster import MAX_TASK_EXAMPLES, NodePlacement, WorkShare
 from gossip.identity import NodeId
 from gossip.member import MemberState
@@ -44,9 +44,12 @@ class PlacementReport:
     async def _report_placement(self, call: ReadWorkShares) -> NodePlacement:
         result = NodePlacement(node=self._core.me)
         with_dead = self._include_dead_nodes()
-        queued = defaultdict[int, int](int)
-        for (slot, _), groups in self._core.scheduler.bulk.items():
-            queued[slot] += sum(len(group) for group in groups if call.tenant in (None, group.tenant))
+        queued = sum_pairs(
+            (slot, len(group))
+            for (slot, _), groups in self._core.scheduler.bulk.items()
+            for group in groups
+            if call.tenant in (None, group.tenant)
+        )
         for count, slot in enumerate(self._list_own_slots(), 1):
             names = self._list_task_names(slot, call.tenant)
             heir = self._find_heir(slot)

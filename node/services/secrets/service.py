@@ -18,7 +18,7 @@ from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
 from node.execution.host.secrets import is_valid_secret_name
-from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
+from node.problems import Refused, build_not_found, build_parameter_error, build_refusal
 from node.security.secret_catalog import SecretCatalog
 from node.service import Service, ServiceHost
 from node.services.secrets.connections import ConnectionRoutes
@@ -173,8 +173,7 @@ async def _read_secret(request: web.Request) -> SecretBody:
             remedy = "give a name or an address without scheme, port and path"
             allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
             problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
-    if problems.items:
-        raise build_validation_error(problems.items, "the secret")
+    problems.refuse_if_invalid("the secret")
     return body
 
 

@@ -20,7 +20,6 @@ from node.calls import Call, CheckRetentionRules, handles
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.host.plugin_calls import ReadPluginSetting
 from node.logs import get_logger
-from node.problems import build_validation_error
 from node.security.revisions import UNSET, Revision, find_revision_conflicts
 from node.service import Metric, Service, ServiceHost
 from node.services.settings.view import SettingsView
@@ -234,8 +233,7 @@ class SettingService(Service):
         for node, mistakes in answers.items():
             for pointer, message in mistakes or ():
                 problems.add(pointer, f"node {names[node]} says: {message}")
-        if problems.items:
-            raise build_validation_error(problems.items, "the change")
+        problems.refuse_if_invalid("the change")
 
     @handles
     async def _check_values(self, call: CheckSettings) -> list[tuple[str, str]]:
@@ -258,5 +256,4 @@ def _refuse_tenant_deletion(revision: Revision) -> None:
         elif TENANTS.matches_key(key) and name != DEFAULT and (edit.value == UNSET or is_temporary):
             remedy = f"use `collect tenant delete {name}`, which also removes what it owns"
             problems.add(pointer, f"would delete the tenant {name}", remedy=remedy)
-    if problems.items:
-        raise build_validation_error(problems.items, "the change")
+    problems.refuse_if_invalid("the change")

@@ -14,12 +14,13 @@ was restored from an older backup, does not say so.
 import asyncio
 import contextlib
 import hashlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent
 from collect_node.schema.sites import AssignedSink, Assignment
 from collect_node.schema.spec import TaskSpec
@@ -95,9 +96,7 @@ class SiteTaskEntry:
         self.sink: AssignedSink | None = None
         with contextlib.suppress(Permanent):
             self.sink = describe_sink(self.spec.sink[0], host.registry)
-        self._by_site = defaultdict[str, list[int]](list)
-        for index, command in enumerate(copy.history):
-            self._by_site[command.site].append(index)
+        self._by_site = group_pairs((command.site, index) for index, command in enumerate(copy.history))
 
     @property
     def is_mirror(self) -> bool:
@@ -113,7 +112,9 @@ class SiteTaskEntry:
         return [spec.decode() for replaced_ms, spec in self._copy.earlier_specs if replaced_ms > oldest_ms]
 
     def _list_commands(self, site: str) -> list[CommandSites]:
-        return [self._copy.history[index] for index in sorted([*self._by_site[""], *self._by_site.get(site, ())])]
+        return [
+            self._copy.history[index] for index in sorted([*self._by_site.get("", ()), *self._by_site.get(site, ())])
+        ]
 
     def is_paused_at(self, site: str) -> bool:
         """Check the last pause or resume that concerns the site. A cancelled task is paused, and keeps its state."""

@@ -25,7 +25,6 @@ from node.problems import (
     build_not_found,
     build_parameter_error,
     build_refusal,
-    build_validation_error,
     require_confirmation,
 )
 from node.service import ServiceHost
@@ -250,8 +249,7 @@ class SiteRoutes:
         problems = SpecProblems()
         labels = {key: value for key, value in (before.labels | body.labels).items() if value is not None}
         check_labels(labels, "/labels", problems)
-        if problems.items:
-            raise build_validation_error(problems.items, "the site")
+        problems.refuse_if_invalid("the site")
         after = replace(before, labels=labels, labels_version=before.labels_version + 1)
         lost = {task.id for task in self._catalog.list_tasks(before) if not task.is_assigned_to(after)}
         require_confirmation(list_backlog_losses([self._views.describe_site(before)], lost), confirmed=confirmed)
@@ -289,8 +287,7 @@ def _check_site_body(body: SiteBody, caller: Caller) -> None:
         check_urls(body.urls)
     except ValueError as error:
         problems.add("/urls", str(error))
-    if problems.items:
-        raise build_validation_error(problems.items, "the site")
+    problems.refuse_if_invalid("the site")
 
 
 def _build_record(body: SiteBody, caller: Caller, before: SiteRecord | None, secret: bytes) -> SiteRecord:

@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+from abc import ABC, abstractmethod
 from typing import Any
 
 from collect_node.plugin import Record, Rejected
@@ -33,7 +34,7 @@ MAX_RAW_CHARS = 4096
 """Characters of a line that a dead letter keeps."""
 
 
-class LineReader(SegmentReader):
+class LineReader(SegmentReader, ABC):
     """Reads the lines of one segment as records. Subclasses implement `_parse_lines`.
 
     For positions each line counts as a record, even a blank or broken one.
@@ -77,9 +78,9 @@ class LineReader(SegmentReader):
             chunk.scanned += lines
             self._add_selected_records(self._parse_lines(text.removeprefix(BOM), lines, chunk), chunk)
 
+    @abstractmethod
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         """Parse whole lines into records; bad ones go to `chunk.rejected`. `lines`: how many there are."""
-        raise NotImplementedError
 
     def reject_line(self, line: bytes, reason: str, chunk: ReadResult) -> None:
         if self._reports_rejects:

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+from abc import ABC, abstractmethod
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -23,7 +24,7 @@ Items = Generator[tuple[Record | str, int], None, None]
 """Yields each record with its approximate size in bytes. For input that is left out, it yields the reason."""
 
 
-class SequenceReader(TypedJsonReader):
+class SequenceReader(TypedJsonReader, ABC):
     """Positions count the items of `_read_items`.
 
     One thread runs the generator from start to end, because lxml crashes if a parser moves between threads.
@@ -53,9 +54,9 @@ class SequenceReader(TypedJsonReader):
         self.position = segment.start or 0
         self._items = self._exit_stack.enter_context(contextlib.closing(self._read_items(self.position)))
 
+    @abstractmethod
     def _read_items(self, start: int) -> Items:
         """Yield the items from a position on. Several calls may be active at the same time."""
-        raise NotImplementedError
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         records = []

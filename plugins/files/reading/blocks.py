@@ -6,6 +6,7 @@ starts.
 """
 
 import sys
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
 from collect_node.plugin import Record, types
@@ -26,7 +27,7 @@ MIN_TABLE_RECORDS = 100
 """Smaller batches are read faster as rows."""
 
 
-class BlockReader(SegmentReader):
+class BlockReader(SegmentReader, ABC):
     """Subclasses implement `_peek_bytes`, `_parse_block` and `_skip_block`."""
 
     def read_chunk(self, max_records: int, size: int) -> ReadResult:
@@ -80,21 +81,21 @@ class BlockReader(SegmentReader):
         self._set_selected_table(table, result)
         return result
 
+    @abstractmethod
     def _can_parse_blocks(self) -> bool:
         """Check whether the options and the file allow tables at all."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _peek_bytes(self, size: int) -> bytes:
         """Return the next whole lines without consuming them: at least `size` bytes, or all that are left."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _parse_block(self, block: bytes) -> ReadResult:
         """Parse the whole records at the start of a block. The result has no table if there is any doubt."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _skip_block(self, size: int) -> None:
         """Consume the first bytes of those that `_peek_bytes` has just returned."""
-        raise NotImplementedError
 
 
 def cut_lines(data: bytes, size: int, max_lines: int) -> bytes:

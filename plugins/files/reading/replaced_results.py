@@ -16,6 +16,7 @@ import functools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Permanent
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.reading.published import list_published_names
@@ -30,10 +31,11 @@ class SinkFolders:
         self._location = location
         self._seen_files = seen_files
         self._find_file = functools.cache(self._find_readable_file)
-        self._parts: dict[StoredFile, list[InputFile]] = {}
-        for input_file in inputs:
-            if _is_part_name(input_file.name) and (manifest := self._find_manifest(input_file.name)):
-                self._parts.setdefault(manifest, []).append(input_file)
+        self._parts = group_pairs(
+            (manifest, input_file)
+            for input_file in inputs
+            if _is_part_name(input_file.name) and (manifest := self._find_manifest(input_file.name))
+        )
         self._listed_ids = {manifest: self._read_listed_ids(manifest) for manifest in self._parts}
 
     def make_entries(self) -> dict[str, Any]:

@@ -17,15 +17,8 @@ def open_range_reader(size: int, fetch: FetchRange) -> IO[bytes]:
     return cast("IO[bytes]", RangeReader(size, fetch))
 
 
-class RangeReader(io.RawIOBase):
-    def __init__(self, size: int, fetch: FetchRange) -> None:
-        self._size = size
-        self._fetch = fetch
-        self._offset = self._start = 0
-        self._block = b""
-        self._length = MIN_BLOCK_BYTES
-        self._prefetch: Future[bytes] | None = None
-        self._thread = ThreadPoolExecutor(1)
+class SeekableReader(io.RawIOBase):
+    """A file that can be read at any offset."""
 
     def readable(self) -> bool:
         return True
@@ -33,9 +26,28 @@ class RangeReader(io.RawIOBase):
     def seekable(self) -> bool:
         return True
 
+
+class SizedReader(SeekableReader):
+    """A file of a known size, in which `seek` only notes the offset of the next read."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._offset = 0
+
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._offset = max({io.SEEK_SET: 0, io.SEEK_CUR: self._offset, io.SEEK_END: self._size}[whence] + offset, 0)
         return self._offset
+
+
+class RangeReader(SizedReader):
+    def __init__(self, size: int, fetch: FetchRange) -> None:
+        super().__init__(size)
+        self._fetch = fetch
+        self._start = 0
+        self._block = b""
+        self._length = MIN_BLOCK_BYTES
+        self._prefetch: Future[bytes] | None = None
+        self._thread = ThreadPoolExecutor(1)
 
     def read(self, size: int | None = -1) -> bytes:
         """Return all requested bytes, unless the file ends first."""

@@ -14,6 +14,8 @@ import zlib
 from collections.abc import Callable, Hashable, Iterator
 from typing import IO, Any, NamedTuple, Self
 
+from plugins.files.stores.ranged import SizedReader
+
 MAX_CACHED_ARCHIVES = 16
 WINDOW_BYTES = 1 << 24
 BLOCK_BYTES = 1 << 20
@@ -110,22 +112,11 @@ def open_tar_member(key: Hashable, open_archive: OpenArchive, offset: int, size:
         yield content
 
 
-class _MemberReader(io.RawIOBase):
+class _MemberReader(SizedReader):
     def __init__(self, stream: IO[bytes], start: int, size: int) -> None:
+        super().__init__(size)
         self._stream = stream
         self._start = start
-        self._size = size
-        self._offset = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._offset = max((0, self._offset, self._size)[whence] + offset, 0)
-        return self._offset
 
     def readinto(self, buffer: Any) -> int:
         wanted = max(min(len(buffer), self._size - self._offset), 0)

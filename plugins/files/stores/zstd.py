@@ -3,6 +3,8 @@
 import io
 from typing import IO, Any, cast
 
+from plugins.files.stores.ranged import SeekableReader
+
 SKIP_BYTES = 1 << 20
 
 
@@ -32,7 +34,7 @@ class _BorrowedStream:
         self.closed = True
 
 
-class _ZstdReader(io.RawIOBase):
+class _ZstdReader(SeekableReader):
     """Seeks as `gzip.GzipFile` does: forwards by reading, and backwards by starting again."""
 
     def __init__(self, stream: IO[bytes]) -> None:
@@ -47,12 +49,6 @@ class _ZstdReader(io.RawIOBase):
         self._stream.seek(0)
         self._content = pa.CompressedInputStream(pa.PythonFile(_BorrowedStream(self._stream), "r"), "zstd")
         self._offset = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
 
     def readinto(self, buffer: Any) -> int:
         count: int = self._content.readinto(buffer)

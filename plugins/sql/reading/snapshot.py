@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
 from plugins.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
-from plugins.sql.database import Database, JoinedSnapshot, TableName
+from plugins.sql.database import Database, JoinedSnapshot, TableName, close_on_error
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import SeveralPages
@@ -63,14 +63,11 @@ class Holder:
         """Take a snapshot, or share the one that another holder has `exported`. Raises SnapshotLost."""
         try:
             holder = cls(db := await connect_database(context, pooled=False), snapshot_id or uuid.uuid4().hex[:10])
-            try:
+            async with close_on_error(db):
                 await db.begin_snapshot()
                 if db.exports_snapshots:
                     connect = functools.partial(connect_database, context, pooled=False)
                     await db.reader.export_snapshot(holder.id, exported=exported, connect=connect)
-            except BaseException:
-                await db.close()
-                raise
         except CollectError as error:
             if error.code == "unreachable":
                 raise

@@ -3,8 +3,13 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from typing import Protocol
 
-from node.membership.seeds import Discovery
+from node.membership.seeds import ProposeAddresses
+
+
+class Discovery(Protocol):
+    async def run(self, propose: ProposeAddresses) -> None: ...
 
 
 @contextlib.asynccontextmanager
