@@ -2,6 +2,7 @@
 
 import datetime as dt
 import uuid
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -62,9 +63,9 @@ class MeasureBacklog(Call[int], name="measure-backlog"):
     job: BacklogJob
 
 
+@dataclass(eq=False, repr=False)
 class SourceReleases:
-    def __init__(self, host: ServiceHost) -> None:
-        self._host = host
+    host: ServiceHost
 
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
@@ -78,7 +79,7 @@ class SourceReleases:
             return []
         created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
         owner = format_owner(before.id, created_ms, before.spec["sink"])
-        if not (statements := self._host.registry.format_release(table, owner, slot)):
+        if not (statements := self.host.registry.format_release(table, owner, slot)):
             return []
         risk = "keeps the log of the source, which can fill its disk"
         if action == "pause":
@@ -98,7 +99,7 @@ class SourceReleases:
         try:
             node, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
             call = ReleaseSource(task.id, task.tenant, spec, owner, slot)
-            return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+            return await self.host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
         except (NoAnswer, Refused) as error:
             return str(error)
 
@@ -106,25 +107,25 @@ class SourceReleases:
         """Have such a node ask how much log the source keeps. Raises NoAnswer and Refused."""
         node, spec = self._choose_node(task.effective.current)
         call = MeasureSlot(str(task.id), task.tenant, spec, owner, slot)
-        return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+        return await self.host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
     async def measure_backlog(self, task: LiveTask) -> int:
         """Have such a node count the unread records of a source that `ReadsOffsets`. Raises NoAnswer and Refused."""
         node, spec = self._choose_node(task.effective.current, selects_streams=True)
         call = MeasureBacklog(str(task.id), task.tenant, spec, BacklogJob.from_task(task))
-        return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+        return await self.host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
     async def measure_retention(self, task: Task) -> float | None:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
         key = JobKey(task.id, uuid.uuid4().hex, "log-retention")
         job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN)
-        report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
+        report = await self.host.run_in_worker(job, RELEASE_TIMEOUT)
         return LogRetentionJob.read_result(report) if report.state == "done" else None
 
     def _choose_node(self, full: TaskSpec, *, selects_streams: bool = False) -> tuple[NodeId, bytes]:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
-        core = self._host.core
+        core = self.host.core
         spec = TaskSpec(
             source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
         )
@@ -152,10 +153,10 @@ class SourceReleases:
         job = Job(
             key=JobKey(call.task, uuid.uuid4().hex, "backlog"), tenant=call.tenant, spec=call.spec, token=NO_TOKEN
         )
-        if (report := await self._host.run_in_worker(call.job.to_job(job), RELEASE_TIMEOUT)).state != "done":
+        if (report := await self.host.run_in_worker(call.job.to_job(job), RELEASE_TIMEOUT)).state != "done":
             raise build_refusal(503, "no-node", report.error)
         return sum(BacklogJob.read_result(report).values())
 
     async def _run_job(self, call: SlotCall[Any], kind: str) -> JobReport:
         job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
-        return await self._host.run_in_worker(SlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)
+        return await self.host.run_in_worker(SlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)

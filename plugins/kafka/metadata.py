@@ -3,6 +3,7 @@
 import base64
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.structs import replace
@@ -26,15 +27,15 @@ _MAX_TIMESTAMP = 253_402_300_799_999
 """The last millisecond of the year 9999. Some producers send microseconds by mistake."""
 
 
+@dataclass(eq=False, repr=False)
 class MetadataFields:
     """Adds the properties of messages to their records.
 
     `fields`: the name of each field -> the property that fills it.
     """
 
-    def __init__(self, fields: Mapping[str, Property], context: PluginContext) -> None:
-        self._fields = fields
-        self._context = context
+    fields: Mapping[str, Property]
+    context: PluginContext
 
     def report_omissions(self, sample: "Sequence[Message]") -> None:
         """Warn if a sample of the messages has headers, or keys that their values lack, and no field takes them."""
@@ -43,9 +44,9 @@ class MetadataFields:
             "headers": any(message.headers() for message in sample),
         }
         for name, is_present in present.items():
-            if is_present and name not in self._fields.values():
+            if is_present and name not in self.fields.values():
                 plural = "keys" if name == "key" else name
-                self._context.warn(
+                self.context.warn(
                     f"the {plural} of the messages are not copied; to keep them in a field, set "
                     f'metadata._{name} = "{name}" in the source. Only a first or full run says this'
                 )
@@ -54,13 +55,13 @@ class MetadataFields:
         """Declare the fields. If the schema is empty, those of the first record precede them, with open types."""
         if records and not schema.fields:
             schema = replace(schema, fields=tuple(Field(name, types.NULL, inferred=True) for name in records[0]))
-        own = {name: Field(name, _TYPES[source]) for name, source in self._fields.items()}
+        own = {name: Field(name, _TYPES[source]) for name, source in self.fields.items()}
         return replace(schema, fields=tuple((schema.index_fields() | own).values()))
 
     def extend_records(self, records: Sequence[Record], messages: "Sequence[Message]") -> Sequence[Record]:
         """Return the records with the fields. A value that a record has under such a name is counted as changed."""
-        columns = {name: self._list_values(name, messages) for name in self._fields}
-        if isinstance(records, Columns) and "headers" not in self._fields.values():
+        columns = {name: self._list_values(name, messages) for name in self.fields}
+        if isinstance(records, Columns) and "headers" not in self.fields.values():
             import pyarrow as pa
 
             from collect_node.plugin.arrow import to_arrow_type
@@ -68,12 +69,12 @@ class MetadataFields:
             table = records.table
             if columns.keys().isdisjoint(table.column_names):
                 for name, values in columns.items():
-                    table = table.append_column(name, pa.array(values, to_arrow_type(_TYPES[self._fields[name]])))
+                    table = table.append_column(name, pa.array(values, to_arrow_type(_TYPES[self.fields[name]])))
                 return Columns(table)
         records = [*records]
         for name, values in columns.items():
             if replaced := sum(name in record for record in records):
-                self._context.count_changed_values(name, "metadata has replaced a field of that name", replaced)
+                self.context.count_changed_values(name, "metadata has replaced a field of that name", replaced)
             for record, value in zip(records, values, strict=True):
                 record[name] = value
         return records
@@ -87,7 +88,7 @@ class MetadataFields:
             "timestamp": lambda message: self._decode_time(name, message.timestamp()[1]),
             "topic": lambda message: message.topic(),
         }
-        return [*map(getters[self._fields[name]], messages)]
+        return [*map(getters[self.fields[name]], messages)]
 
     def _decode_headers(self, name: str, message: "Message") -> list[dict[str, str | None]]:
         """Kafka allows several headers with one key, so they are a list."""
@@ -102,10 +103,10 @@ class MetadataFields:
                 return value.decode()
         except UnicodeDecodeError:
             pass
-        self._context.count_changed_values(name, "bytes that are not text were stored in Base64", 1)
+        self.context.count_changed_values(name, "bytes that are not text were stored in Base64", 1)
         return base64.b64encode(value).decode()
 
     def _decode_time(self, name: str, milliseconds: int) -> dt.datetime | None:
         if milliseconds > _MAX_TIMESTAMP:
-            self._context.count_changed_values(name, "a time after the year 9999 was stored as null", 1)
+            self.context.count_changed_values(name, "a time after the year 9999 was stored as null", 1)
         return EPOCH + dt.timedelta(milliseconds=milliseconds) if 0 <= milliseconds <= _MAX_TIMESTAMP else None

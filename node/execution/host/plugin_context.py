@@ -117,13 +117,13 @@ class AcquiredLock:
             raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
 
 
+@dataclass(eq=False, repr=False)
 class TaskLocks:
     """The named locks of one task. `holder()`: the name that other clients see as the holder."""
 
-    def __init__(self, ask: Ask, tenant: str, holder: Callable[[], str]) -> None:
-        self._ask = ask
-        self._tenant = tenant
-        self._holder = holder
+    ask: Ask
+    tenant: str
+    holder: Callable[[], str]
 
     @contextlib.asynccontextmanager
     async def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[AcquiredLock]:
@@ -140,15 +140,15 @@ class TaskLocks:
                 await renewal
             if not acquired.lost:
                 with contextlib.suppress(Refused):  # the lock expires anyway
-                    await self._ask(ReleaseLock(self._tenant, name, acquired.number))
+                    await self.ask(ReleaseLock(self.tenant, name, acquired.number))
 
     async def _acquire_lock(self, name: str, ttl: float, wait: float | None) -> AcquiredLock:
-        call = AcquireLock(self._tenant, name, self._holder(), ttl, uuid.uuid4().hex)
+        call = AcquireLock(self.tenant, name, self.holder(), ttl, uuid.uuid4().hex)
         deadline = None if wait is None else read_boottime() + wait
         while True:
             sent = read_boottime()
             try:
-                lock = await self._ask(call)
+                lock = await self.ask(call)
             except Refused as refused:
                 if deadline is not None and read_boottime() + LOCK_RETRY_DELAY > deadline:
                     raise Retryable(str(refused), code="locked", after=refused.retry_after) from None
@@ -157,12 +157,12 @@ class TaskLocks:
             await asyncio.sleep(LOCK_RETRY_DELAY)
 
     async def _renew_forever(self, acquired: AcquiredLock, name: str, ttl: float) -> None:
-        call = RenewLock(self._tenant, name, self._holder(), ttl, acquired.number)
+        call = RenewLock(self.tenant, name, self.holder(), ttl, acquired.number)
         while not acquired.lost:
             await asyncio.sleep(ttl / 3)
             sent = read_boottime()
             try:
-                lock = await self._ask(call)
+                lock = await self.ask(call)
             except Refused as refused:
                 if refused.problem.status == 409:
                     acquired.until = 0.0

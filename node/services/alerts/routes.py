@@ -1,5 +1,6 @@
 """/v1/alerts: current problems. /v1/silences: mute alerts for a while."""
 
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import msgspec
@@ -19,16 +20,16 @@ MAX_PER_TENANT = 200
 """Maximum silences per tenant, and maximum manual alerts per tenant. Every member holds all of them."""
 
 
+@dataclass(eq=False, repr=False)
 class AlertRoutes:
     tag = "alerts"
 
-    def __init__(self, store: AlertStore) -> None:
-        self._store = store
+    store: AlertStore
 
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
         """List the alerts, one for each cause. Firing alerts come first. A resolved alert is listed for a day."""
-        alerts = self._store.list_statuses()
+        alerts = self.store.list_statuses()
         return [_redact_status(alert, caller) for alert in alerts if tenant in (None, alert.tenant)]
 
     @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503), destroys=False)
@@ -40,7 +41,7 @@ class AlertRoutes:
         tenant = caller.tenant or body.tenant
         now = datetime.now(UTC)
         name = hash_to_id(tenant, MANUAL, body.text)
-        alerts = self._store.alerts.get_all_values()
+        alerts = self.store.alerts.get_all_values()
         known = alerts.get(name)
         count = sum((alert.tenant, alert.rule) == (tenant, MANUAL) for alert in alerts.values())
         if not known and count >= MAX_PER_TENANT:
@@ -57,8 +58,8 @@ class AlertRoutes:
             updated_at=now,
             ends_at=now + timedelta(seconds=body.expires),
         )
-        await self._store.alerts.put({name: alert}, longer=body.expires)
-        return _redact_status(self._store.build_status(alert), caller)
+        await self.store.alerts.put({name: alert}, longer=body.expires)
+        return _redact_status(self.store.build_status(alert), caller)
 
     @post("/v1/alerts/{alert}/acknowledge", role="operator", scope="tenant", problems=(404, 503), destroys=False)
     async def acknowledge_alert(self, alert: str, caller: Caller) -> AlertStatus:
@@ -67,8 +68,8 @@ class AlertRoutes:
         An acknowledgement lasts at most a week. Receivers are still notified when the alert is resolved.
         """
         current = self._find_alert(alert, caller)
-        await self._store.acknowledgements.put({current.id: Acknowledgement(current.since, caller.name)})
-        return _redact_status(self._store.build_status(current), caller)
+        await self.store.acknowledgements.put({current.id: Acknowledgement(current.since, caller.name)})
+        return _redact_status(self.store.build_status(current), caller)
 
     @post("/v1/alerts/{alert}/resolve", role="operator", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def resolve_alert(self, alert: str, caller: Caller) -> AlertStatus:
@@ -78,13 +79,13 @@ class AlertRoutes:
             remedy = f"`collect alert ack {current.id}` stops its repeats"
             raise build_refusal(409, "not-manual", f"this alert is resolved when its cause is gone; {remedy}")
         ended = mark_alert_resolved(current, datetime.now(UTC))
-        await self._store.alerts.put({ended.id: ended})
-        return _redact_status(self._store.build_status(ended), caller)
+        await self.store.alerts.put({ended.id: ended})
+        return _redact_status(self.store.build_status(ended), caller)
 
     @get("/v1/silences", role="viewer", scope="tenant")
     async def list_silences(self, tenant: TenantFilter) -> list[Silence]:
         """List the silences that are in force."""
-        return [silence for silence in self._store.list_active_silences() if tenant in (None, silence.tenant)]
+        return [silence for silence in self.store.list_active_silences() if tenant in (None, silence.tenant)]
 
     @post(
         "/v1/silences",
@@ -100,12 +101,9 @@ class AlertRoutes:
     ) -> Silence:
         """Hold back messages for a while. Without `alert`, `rule`, `tenant` and `tasks`, this applies to all alerts."""
         tenant = caller.tenant or body.tenant
-        if (
-            sum(silence.tenant == tenant for silence in self._store.silences.get_all_values().values())
-            >= MAX_PER_TENANT
-        ):
+        if sum(silence.tenant == tenant for silence in self.store.silences.get_all_values().values()) >= MAX_PER_TENANT:
             raise build_refusal(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
-        if body.rule not in (None, *(rules := self._store.list_rules())):
+        if body.rule not in (None, *(rules := self.store.list_rules())):
             raise build_not_found(f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
         silence = Silence(
             id=hash_to_id(tenant, key),
@@ -117,22 +115,22 @@ class AlertRoutes:
             tasks=body.tasks,
             reason=body.reason,
         )
-        await self._store.silences.put({silence.id: silence}, longer=body.expires + 1)
+        await self.store.silences.put({silence.id: silence}, longer=body.expires + 1)
         record_change(request, None, silence)
         return silence
 
     @delete("/v1/silences/{silence}", role="operator", scope="tenant", problems=(404, 503), destroys=False)
     async def end_silence(self, silence: str, caller: Caller) -> Silence:
         """End a silence now."""
-        current = self._store.silences.get(silence)
+        current = self.store.silences.get(silence)
         if current is None or caller.tenant not in (None, current.tenant):
             raise build_not_found(f"there is no silence {silence!r}; `collect alert silences` lists them")
         ended = msgspec.structs.replace(current, ends_at=datetime.now(UTC))
-        await self._store.silences.put({silence: ended})
+        await self.store.silences.put({silence: ended})
         return ended
 
     def _find_alert(self, name: str, caller: Caller) -> Alert:
-        alert = self._store.alerts.get(name)
+        alert = self.store.alerts.get(name)
         if alert is None or caller.tenant not in (None, alert.tenant):
             raise build_not_found(f"there is no alert {name!r}; `collect alert list` shows their ids")
         return alert

@@ -1,6 +1,7 @@
 """Lists the limits of the mesh, each with its use."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from collect_node.schema.cluster import ResourceUse
 from node.api.context import Caller
@@ -17,13 +18,13 @@ class ListNodeResources(Call[list[ResourceUse]], name="resources.use"):
     """Any node -> all nodes: list the limits that you enforce, with their use."""
 
 
+@dataclass(eq=False, repr=False)
 class ResourceStatus:
     tag = "resources"
 
-    def __init__(self, host: ServiceHost, rates: SharedRates, permits: SharedPermits) -> None:
-        self._host = host
-        self._rates = rates
-        self._permits = permits
+    host: ServiceHost
+    rates: SharedRates
+    permits: SharedPermits
 
     @get("/v1/resources", role="viewer", scope="tenant")
     async def list_resources(self, caller: Caller) -> list[ResourceUse]:
@@ -35,7 +36,7 @@ class ResourceStatus:
 
     @handles
     async def _list_mesh_resources(self, call: ListResources) -> list[ResourceUse]:
-        answers = await self._host.ask_live_nodes(ListNodeResources())
+        answers = await self.host.ask_live_nodes(ListNodeResources())
         uses = [*self._list_tenant_usage(), *(use for answer in answers.values() for use in answer or ())]
         uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
         return [use for use in uses if call.tenant in (None, _get_owning_tenant(use))]
@@ -45,16 +46,16 @@ class ResourceStatus:
         return [*self._list_node_usage(), *self._list_target_usage()]
 
     def _list_tenant_usage(self) -> Iterator[ResourceUse]:
-        quotas = self._host.quotas
+        quotas = self.host.quotas
         for name, policy in quotas.tenants.items():
             if policy.running is not None:
                 running = quotas.used[name]["running"]
                 yield ResourceUse("tenant", name, "shards", running, policy.running, f"tenants.{name}")
 
     def _list_node_usage(self) -> Iterator[ResourceUse]:
-        node = self._host.config.node.name
-        executor = self._host.core.executor
-        memory = self._host.memory
+        node = self.host.config.node.name
+        executor = self.host.core.executor
+        memory = self.host.memory
         setting = NODE_CONCURRENCY.prefix + node
         yield ResourceUse("node", node, "shards", executor.running_count, executor.concurrency, setting, node)
         yield ResourceUse("node", node, "memory", memory.largest, memory.worker_limit or 0, MEMORY.key, node)
@@ -62,13 +63,13 @@ class ResourceStatus:
             yield ResourceUse(scope.kind, scope.name, "memory", memory.used.get(scope, 0), limit, scope.setting, node)
 
     def _list_target_usage(self) -> Iterator[ResourceUse]:
-        for key, rate in self._host.settings.get_all_values(RATES).items():
-            if self._rates.is_coordinator(key):
-                used = self._rates.schedules.get(key, TokenSchedule()).per_second
+        for key, rate in self.host.settings.get_all_values(RATES).items():
+            if self.rates.is_coordinator(key):
+                used = self.rates.schedules.get(key, TokenSchedule()).per_second
                 yield ResourceUse("target", key, "rate", used, rate, RATES.prefix + key)
-        for key, setting in self._host.settings.get_all_values(TARGET_CONCURRENCY).items():
-            if self._rates.is_coordinator(key):
-                queue = self._permits.permits.get(key, PermitQueue())
+        for key, setting in self.host.settings.get_all_values(TARGET_CONCURRENCY).items():
+            if self.rates.is_coordinator(key):
+                queue = self.permits.permits.get(key, PermitQueue())
                 limit = queue.compute_limit(setting)
                 name = TARGET_CONCURRENCY.prefix + key
                 use = ResourceUse("target", key, "permits", len(queue.open), limit, name)

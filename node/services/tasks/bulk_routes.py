@@ -9,6 +9,7 @@ import contextlib
 import functools
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
+from dataclasses import dataclass
 
 import msgspec
 from aiohttp import web
@@ -145,11 +146,11 @@ def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, l
     return list(parts.items())
 
 
+@dataclass(eq=False, repr=False)
 class BulkSubmits:
     tag = "tasks"
 
-    def __init__(self, submits: TaskSubmits) -> None:
-        self._submits = submits
+    submits: TaskSubmits
 
     @post(
         "/v1/tasks/batch",
@@ -177,7 +178,7 @@ class BulkSubmits:
         if request.content_type != NDJSON:
             raise build_refusal(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
         batch = BulkSubmit(
-            self._submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant
+            self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant
         )
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:

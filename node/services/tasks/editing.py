@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 import msgspec
 from aiohttp import web
@@ -35,14 +36,14 @@ from node.spec.problems import diff_specs
 from plugins.registry import Registry
 
 
+@dataclass(eq=False, repr=False)
 class TaskEdits:
     tag = "control"
 
-    def __init__(self, replicas: Replicas, submits: TaskSubmits, registry: Registry, losses: LossQueries) -> None:
-        self._losses = losses
-        self._replicas = replicas
-        self._submits = submits
-        self._registry = registry
+    replicas: Replicas
+    submits: TaskSubmits
+    registry: Registry
+    losses: LossQueries
 
     @post(
         "/v1/tasks/{id}/plan", role="operator", scope="tenant", body=NewTask, media=(JSON, TOML),
@@ -53,20 +54,20 @@ class TaskEdits:
     ) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
         task_file = decode_task(request, await read_body(request))
-        current = await self._replicas.read_about(task, ReadTask)
-        checked = await self._submits.check_replacement(task_file, caller.tenant)
+        current = await self.replicas.read_about(task, ReadTask)
+        checked = await self.submits.check_replacement(task_file, caller.tenant)
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
             raise build_refusal(409, "identity", OTHER_IDENTITY)
         require_same_kind(before, after)
-        async with self._submits.upstream.check_dependencies([checked]) as upstream_warnings:
+        async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
         with refuse_invalid_spec():
-            queue = self._submits.check_queues[caller.tenant]
+            queue = self.submits.check_queues[caller.tenant]
             plan = await queue.run_check(lambda: self._build_plan(current, before, after, reload=reload))
         options = ControlOptions(spec=checked.data, reload=reload)
-        losses = await self._losses.fetch_losses(current.id, "replace", options)
+        losses = await self.losses.fetch_losses(current.id, "replace", options)
         return msgspec.structs.replace(plan, warnings=[*warnings, *plan.warnings], losses=losses)
 
     def _build_plan(self, current: Task, before: TaskSpec, after: TaskSpec, *, reload: bool) -> EditPlan:
@@ -94,13 +95,13 @@ class TaskEdits:
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:
         if task.run is None and before.sites is None:
             return []
-        if should_start_over(before, after, self._registry):
-            return [explain_start_over(before, after, self._registry)]
-        return list_stream_warnings(before, after, self._registry)
+        if should_start_over(before, after, self.registry):
+            return [explain_start_over(before, after, self.registry)]
+        return list_stream_warnings(before, after, self.registry)
 
     def _describe_selection(self, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
         """Name the streams that the edit adds or removes by their names."""
-        source = self._registry.find_source(before.source["plugin"]) or Source
+        source = self.registry.find_source(before.source["plugin"]) or Source
         if any(streams.get_stream_label(spec.source, source) for spec in (before, after)):
             return
         filters = [names for spec in (before, after) for names in streams.list_stream_filters(spec.source, source)]
@@ -115,7 +116,7 @@ class TaskEdits:
 
     def _describe_timing(self, task: Task, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
         """Say when the change takes effect."""
-        captures_changes = (self._registry.find_source(before.source["plugin"]) or Source).captures_changes
+        captures_changes = (self.registry.find_source(before.source["plugin"]) or Source).captures_changes
         if task.state == "paused":
             yield "the task is paused, and stays so until you resume it"
         elif task.state == "running" and captures_changes:

@@ -1,6 +1,7 @@
 """Streams the published rows of a task as bytes. A node that has the sink's folder reads them in chunks."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
@@ -43,13 +44,13 @@ class ReadExportPiece(Call[ExportPiece], name="piece"):
     tenant: str | None = None
 
 
+@dataclass(eq=False, repr=False)
 class TaskExports:
     tag = "tasks"
 
-    def __init__(self, registry: Registry, rpc: Rpc, replicas: Replicas) -> None:
-        self._registry = registry
-        self._rpc = rpc
-        self._replicas = replicas
+    registry: Registry
+    rpc: Rpc
+    replicas: Replicas
 
     @get("/v1/tasks/{id}/export", answer_media=(BYTES,), **READ_TASK)
     async def read_export(
@@ -60,14 +61,14 @@ class TaskExports:
         stream: Annotated[str, Param("The stream, if the task has several.")] = "",
     ) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
-        placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
+        placement = await self.replicas.read_about(task, ReadPlacement, home_only=True)
         if "sites" in placement.task.spec:
             raise build_site_refusal("export its records as one file", "read the sink directly")
-        return await respond_stream(request, stream_export(self._registry, placement, self._fetch_piece, stream), BYTES)
+        return await respond_stream(request, stream_export(self.registry, placement, self._fetch_piece, stream), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:
         try:
-            return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+            return await self.rpc.call_node(node, call, timeout=CALL_TIMEOUT)
         except NoAnswer as error:
             raise build_refusal(503, "no-answer", str(error)) from None
 

@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from yarl import URL
 
@@ -48,9 +49,9 @@ class MeasureLatency(Call[float | None], name="nearness"):
     port: int
 
 
+@dataclass(eq=False, repr=False)
 class LatencyProbe:
-    def __init__(self, rules: NetworkRules) -> None:
-        self._rules = rules
+    rules: NetworkRules
 
     @handles
     async def measure_latency(self, call: MeasureLatency) -> float | None:
@@ -58,7 +59,7 @@ class LatencyProbe:
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 for _, _, _, _, (address, *_) in await asyncio.get_running_loop().getaddrinfo(call.host, call.port):
-                    if self._rules.find_block_reason(str(address)) is None:
+                    if self.rules.find_block_reason(str(address)) is None:
                         began = time.monotonic()
                         _, writer = await asyncio.open_connection(str(address), call.port)
                         elapsed = time.monotonic() - began
@@ -109,30 +110,30 @@ class NearestRegions:
         return choose_nearest_region(own, {region: answers[node] for region, node in probes.items()})
 
 
+@dataclass(eq=False, repr=False)
 class HomeRegions:
-    def __init__(self, core: Core, replicas: Replicas, nearest: NearestRegions) -> None:
-        self.core = core
-        self._replicas = replicas
-        self._nearest = nearest
+    core: Core
+    replicas: Replicas
+    nearest: NearestRegions
 
     async def choose_region(self, specs: Sequence[CheckedSpec], *, tied: bool = False) -> str:
         """Apply the rules of this module. `tied`: the tasks need folders of this machine."""
         own = self.core.config.region
         if pin := get_pinned_region(specs):
             return pin
-        if not self._replicas.routes.list_other_regions():
+        if not self.replicas.routes.list_other_regions():
             return own
         name = specs[0].name
         tenant = specs[0].tenant
         if name is not None:
             with contextlib.suppress(Refused):
                 if "." in name:
-                    for region in (await self._replicas.find_sink_tasks(name.partition(".")[0], tenant)).values():
+                    for region in (await self.replicas.find_sink_tasks(name.partition(".")[0], tenant)).values():
                         return region
-                elif (task := await self._replicas.find_named_task(name, tenant)) is not None:
+                elif (task := await self.replicas.find_named_task(name, tenant)) is not None:
                     return task.region
         target = None if tied else find_common_target(specs)
-        nearest_region = own if target is None else self._nearest.get_region(target)
+        nearest_region = own if target is None else self.nearest.get_region(target)
         return nearest_region if self._has_enough_voters(nearest_region, specs) else own
 
     def _has_enough_voters(self, region: str, specs: Sequence[CheckedSpec]) -> bool:

@@ -5,6 +5,7 @@ import contextlib
 import difflib
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -253,12 +254,12 @@ def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
     )
 
 
+@dataclass(eq=False, repr=False)
 class SlotSearch:
     """Finds tasks in the slots that this node holds."""
 
-    def __init__(self, core: Core, compactor: Compactor) -> None:
-        self.core = core
-        self.compactor = compactor
+    core: Core
+    compactor: Compactor
 
     @handles
     async def list_by_id(self, call: ListTasks) -> list[Task]:

@@ -97,11 +97,11 @@ class ReplacedCopies(msgspec.Struct, kw_only=True):
 FindCopies = Callable[[], Awaitable[ReplacedCopies | None]]
 
 
+@dataclass(eq=False, repr=False)
 class CopyInspections:
     """Asks sinks whether others have added rows to the copies that a change would replace."""
 
-    def __init__(self, host: ServiceHost) -> None:
-        self._host = host
+    host: ServiceHost
 
     async def list_losses(self, find_copies: FindCopies) -> list[Loss]:
         """A copy that cannot be read counts as a loss. Such a new destination does not: its run fails."""
@@ -110,7 +110,7 @@ class CopyInspections:
         try:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")
-            answer = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
+            answer = await self.host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
             names = [*dict.fromkeys([*answer.foreign, *await _list_grown_mirrors(copies, answer.grown, find_copies)])]
             effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
         except (NoAnswer, Refused) as error:
@@ -131,7 +131,7 @@ class CopyInspections:
         )
         mirrored_rows = {name: count.rows for name, count in call.mirror_counts.items()}
         inspect = InspectJob(streams=call.streams, copied_rows=call.copied_rows, mirrored_rows=mirrored_rows)
-        report = await self._host.run_in_worker(inspect.to_job(job), INSPECT_TIMEOUT)
+        report = await self.host.run_in_worker(inspect.to_job(job), INSPECT_TIMEOUT)
         if report.state != "done":
             raise build_refusal(503, "no-node", report.error or "the check was interrupted")
         inspection = InspectJob.read_result(report)

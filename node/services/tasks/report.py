@@ -3,6 +3,7 @@
 import statistics
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated
 
@@ -26,20 +27,20 @@ from state.facts import STAGES
 MAX_SLOWEST_SHARDS = 5
 
 
+@dataclass(eq=False, repr=False)
 class RunReports:
     tag = "tasks"
 
-    def __init__(self, core: Core, replicas: Replicas) -> None:
-        self._core = core
-        self._replicas = replicas
+    core: Core
+    replicas: Replicas
 
     @get("/v1/tasks/{id}/report", **READ_TASK)
     async def read_report(
         self, ref: PathTask, run: Annotated[str | None, Param("The run; by default the last.")] = None
     ) -> Reply[RunReport]:
         """Download the report of a run: its time by stage, target, node and shard, and its errors by cause."""
-        task_id = await self._replicas.find_task_id(ref)
-        task = await self._replicas.read(task_id.slot, ReadTask(str(task_id), run))
+        task_id = await self.replicas.find_task_id(ref)
+        task = await self.replicas.read(task_id.slot, ReadTask(str(task_id), run))
         name = task.name or task.id
         if "sites" in task.spec:
             raise build_refusal(409, "runs-at-sites", explain_site_runs(name))
@@ -51,8 +52,8 @@ class RunReports:
 
     async def _build_report(self, task_id: TaskId, task: Task, run: Run) -> RunReport:
         shards = await self._fetch_shards(task_id, run.id)
-        others = [other for other in await self._replicas.read(task_id.slot, ReadRuns(task.id)) if other.id != run.id]
-        errors = await self._replicas.read(task_id.slot, ReadErrors(task.id))
+        others = [other for other in await self.replicas.read(task_id.slot, ReadRuns(task.id)) if other.id != run.id]
+        errors = await self.replicas.read(task_id.slot, ReadErrors(task.id))
         durations = [
             measure_seconds(other.started_at, other.finished_at) or 0.0
             for other in others
@@ -77,13 +78,13 @@ class RunReports:
         shards: list[Shard] = []
         while True:
             call = ReadShards(str(task_id), run, (len(shards), len(shards) + MAX_LIMIT), by_state=False)
-            page = await self._replicas.read(task_id.slot, call)
+            page = await self.replicas.read(task_id.slot, call)
             shards += page.items
             if len(page.items) < MAX_LIMIT:
                 return shards
 
     def _sum_shards_by_node(self, shards: Sequence[Shard]) -> list[NodeTime]:
-        names: dict[str, str] = {node: member.meta.name for node, member in self._core.ownership.members.items()}
+        names: dict[str, str] = {node: member.meta.name for node, member in self.core.ownership.members.items()}
         groups = group_pairs((names.get(shard.node, shard.node), shard) for shard in shards if shard.node is not None)
         return [
             NodeTime(

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from collect_node.plugin import Effect
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -23,23 +24,23 @@ from plugins.traits import get_traits
 _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
 
 
+@dataclass(eq=False, repr=False)
 class TaskRoots:
-    def __init__(self, core: Core, registry: Registry, health: NodeHealth) -> None:
-        self._core = core
-        self._registry = registry
-        self._health = health
+    core: Core
+    registry: Registry
+    health: NodeHealth
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
         with_paths = (checked for checked in specs if _MAY_HAVE_PATH.search(checked.data))
         names = {name for checked in with_paths for name in self._list_root_names(checked.spec)}
-        own = self._health.roots
-        own = own if names <= own.keys() else self._health.find_peer_roots() | own
+        own = self.health.roots
+        own = own if names <= own.keys() else self.health.find_peer_roots() | own
         return {name: own[name][1] for name in sorted(names) if name in own}
 
     def has_local_root(self, roots: Iterable[str]) -> bool:
         """Check whether one of these roots is a folder of this machine only."""
-        return any(not self._health.roots.get(name, (True,))[0] for name in roots)
+        return any(not self.health.roots.get(name, (True,))[0] for name in roots)
 
     def list_warnings(self, spec: TaskSpec) -> list[str]:
         """List what the user should know when the task is submitted or read."""
@@ -57,7 +58,7 @@ class TaskRoots:
             if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
         ]
         for sink in spec.sink:
-            traits = self._registry.find_sink_traits(sink)
+            traits = self.registry.find_sink_traits(sink)
             if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:
                 messages.append(
                     f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate records"
@@ -66,14 +67,14 @@ class TaskRoots:
 
     def _is_root_missing_on_peer(self, name: str) -> bool:
         """Check whether a live node lacks this folder of this node."""
-        shared, fingerprint = self._health.roots.get(name, (True, ""))
-        facts = self._core.steward.leasing.node_facts
-        live = self._core.ownership.get_live_nodes()
+        shared, fingerprint = self.health.roots.get(name, (True, ""))
+        facts = self.core.steward.leasing.node_facts
+        live = self.core.ownership.get_live_nodes()
         views = (facts[node].roots.get(name, (False, ""))[1] for node in live if node in facts)
         return not shared and any(view != fingerprint for view in views)
 
     def _list_root_names(self, spec: TaskSpec) -> set[str]:
-        paths = () if is_companion(spec) else list_plugin_paths(self._registry, spec)  # its source has a further option
+        paths = () if is_companion(spec) else list_plugin_paths(self.registry, spec)  # its source has a further option
         return {split_root(path)[0] for path in paths}
 
 

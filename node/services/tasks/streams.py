@@ -8,6 +8,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import msgspec
@@ -123,40 +124,34 @@ class StreamRun(NamedTuple):
     schema_changes: list[str]
 
 
+@dataclass(eq=False, repr=False)
 class TaskStreams:
     tag = "tasks"
 
-    def __init__(self, host: ServiceHost, replicas: Replicas, store: TaskStore) -> None:
-        self._host = host
-        self._replicas = replicas
-        self._store = store
+    host: ServiceHost
+    replicas: Replicas
+    store: TaskStore
 
     @get("/v1/tasks/{id}/streams", **READ_TASK)
     async def read_streams(self, task: PathTask) -> list[StreamDetail]:
         """List the streams of a task with their freshness, rows and schema changes. Empty before the first run."""
-        return await self._replicas.read_about(task, ReadStreams)
+        return await self.replicas.read_about(task, ReadStreams)
 
     @handles
     async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
-        return describe_streams(self._store.open_task(call.id), self._host.registry, self._host.settings.get(SLOT_LAG))
+        return describe_streams(self.store.open_task(call.id), self.host.registry, self.host.settings.get(SLOT_LAG))
 
 
+@dataclass(eq=False, repr=False)
 class StreamLists:
     """Lists the streams of all tasks. Each node reads the tasks in its slots, and sends only its first streams."""
 
     tag = "tasks"
 
-    def __init__(
-        self,
-        host: ServiceHost,
-        lists: TaskLists,
-        search: SlotSearch,
-        list_differing: Callable[[TaskId], Awaitable[list[str]]],
-    ) -> None:
-        self._host = host
-        self._lists = lists
-        self._search = search
-        self._list_differing = list_differing
+    host: ServiceHost
+    lists: TaskLists
+    search: SlotSearch
+    list_differing: Callable[[TaskId], Awaitable[list[str]]]
 
     @get("/v1/streams", role="viewer", scope="tenant", problems=(503,))
     async def list_streams(
@@ -184,7 +179,7 @@ class StreamLists:
             sort=sort,
             differing=await self._find_differences(tenant),
         )
-        answers, missing = await self._lists.search_mesh(call)
+        answers, missing = await self.lists.search_mesh(call)
         streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
         return StreamPage(
             items=streams[start:end],
@@ -197,18 +192,18 @@ class StreamLists:
 
     async def _find_differences(self, tenant: str | None) -> dict[str, list[str]]:
         """Return `SearchStreams.differing` for the tasks that the verdict on the data names."""
-        scans = await self._host.ask_live_nodes(ReadTaskScan(tenant))
+        scans = await self.host.ask_live_nodes(ReadTaskScan(tenant))
         problems = (problem for scan in scans.values() if scan for problem in scan.problems)
         examples = (example for problem in problems if problem.cause == DIFFERENT for example in problem.examples)
         tasks = list({task for example in examples if (task := parse_task_id(example.task or ""))})
-        return dict(zip(map(str, tasks), await asyncio.gather(*map(self._list_differing, tasks)), strict=True))
+        return dict(zip(map(str, tasks), await asyncio.gather(*map(self.list_differing, tasks)), strict=True))
 
     @handles
     async def _find_streams(self, call: SearchStreams) -> FoundStreams:
         streams: list[StreamSummary] = []
         task_count = 0
         began = time.thread_time()
-        for reader in self._search.iter_named_first(call):
+        for reader in self.search.iter_named_first(call):
             if reader is not None:
                 task_count += 1
                 if task_count > MAX_SORTED_TASKS:
@@ -224,12 +219,12 @@ class StreamLists:
 
     async def _summarize_task(self, reader: TaskReader, differing: list[str] | None) -> list[StreamSummary]:
         task = describe_with_streams(reader)
-        streams = _outline_streams(reader, task, self._host.registry, self._host.settings.get(SLOT_LAG))
-        await add_site_summaries([task], self._host.rpc.call_local)
+        streams = _outline_streams(reader, task, self.host.registry, self.host.settings.get(SLOT_LAG))
+        await add_site_summaries([task], self.host.rpc.call_local)
         streams = streams or [_describe_whole_task(task, reader.wall_ms)]
         if differing is not None:
             _mark_differences(streams, differing)
-        return _summarize_streams(task, streams, self._host.registry)
+        return _summarize_streams(task, streams, self.host.registry)
 
 
 def _mark_differences(streams: list[StreamDetail], names: list[str]) -> None:

@@ -13,6 +13,7 @@ If a node finds damage while reading an envelope to send, it repairs that file a
 import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TypedDict
 
 from node.calls import Call, handles
@@ -80,20 +81,20 @@ class RepairLogFile(Call[LogRepair], name="mend"):
     file: int
 
 
+@dataclass(eq=False, repr=False)
 class LogCheck:
-    def __init__(self, driver: CoreDriver) -> None:
-        self._driver = driver
+    driver: CoreDriver
 
     @handles
     async def check_envelopes(self, call: CheckEnvelopes) -> EnvelopePage:
-        entries = self._driver.storage.log_index.list_envelopes_after(call.at, ENVELOPES_PER_PAGE)
+        entries = self.driver.storage.log_index.list_envelopes_after(call.at, ENVELOPES_PER_PAGE)
         size, damaged = await asyncio.to_thread(self._check_envelopes, entries)
         following = entries[-1][:3] if len(entries) == ENVELOPES_PER_PAGE else None
         return {"next": following, "envelopes": len(entries), "bytes": size, "damaged": damaged}
 
     @handles
     async def check_file(self, call: CheckLogFile) -> LogFileReport:
-        log = self._driver.storage.log
+        log = self.driver.storage.log
         number = next((number for number in sorted(log.get_file_sizes()) if number > call.after), None)
         if number is None:
             return {"next": None, "bytes": 0, "wounds": []}
@@ -103,7 +104,7 @@ class LogCheck:
 
     @handles
     async def _list_unapplied(self, _call: ListUnapplied) -> list[LogGap]:
-        return self._driver.list_log_gaps()
+        return self.driver.list_log_gaps()
 
     def _check_envelopes(self, entries: list[EnvelopeLocation]) -> tuple[int, list[DamagedEnvelope]]:
         size = 0
@@ -120,7 +121,7 @@ class LogCheck:
     def _check_envelope(self, slot: int, author: str, seq: int, location: LogLocation) -> tuple[int, str]:
         """Return the size of the envelope at `location` in bytes, and what is wrong with it."""
         try:
-            data = self._driver.storage.log.read(location)
+            data = self.driver.storage.log.read(location)
             item = envelope.decode_envelope(data)
         except FileNotFoundError:
             return 0, ""  # folded meanwhile: the file was removed

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import NotRequired, TypedDict
 
 import msgspec
@@ -77,18 +78,16 @@ class ListOutputs(Call[OutputPage], name="verify-tasks"):
     after: tuple[int, str, int]
 
 
+@dataclass(eq=False, repr=False)
 class FolderCheck:
-    def __init__(self, registry: Registry, roots: FolderRoots) -> None:
-        self._registry = registry
-        self._roots = roots
+    registry: Registry
+    roots: FolderRoots
 
     @handles
     async def _check_folder(self, call: CheckFolder) -> FolderReport:
         try:
-            verify = self._registry.get_file_sink(call.plugin).verify
-            return await asyncio.to_thread(
-                verify, self._roots, call.path, call.task, deep=call.deep, repair=call.repair
-            )
+            verify = self.registry.get_file_sink(call.plugin).verify
+            return await asyncio.to_thread(verify, self.roots, call.path, call.task, deep=call.deep, repair=call.repair)
         except (Permanent, OutsideRoot) as error:
             problems = [("unchecked", "", str(error))]
             return FolderReport(folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False)
@@ -104,17 +103,17 @@ ACTIVE_STATES = frozenset({"pending", "running"})
 _DISCARDS = b'"sink":[{"plugin":"discard"}]'
 
 
+@dataclass(eq=False, repr=False)
 class SlotInspector:
-    def __init__(self, core: Core, driver: CoreDriver, registry: Registry) -> None:
-        self._core = core
-        self._driver = driver
-        self._registry = registry
+    core: Core
+    driver: CoreDriver
+    registry: Registry
 
     @handles
     async def _hash_slots(self, call: HashSlots) -> dict[int, SlotHashes]:
         hashes = {}
         for slot in range(call.first, call.last):
-            ledger = self._core.replicator.ledgers.get(slot)
+            ledger = self.core.replicator.ledgers.get(slot)
             if ledger is not None and ledger.heads:
                 hashes[slot] = ledger.hash, ledger.hash_content()
                 await asyncio.sleep(0)
@@ -122,7 +121,7 @@ class SlotInspector:
 
     @handles
     async def _read_heads(self, call: ReadHeads) -> dict[int, dict[str, int]]:
-        ledgers = self._core.replicator.ledgers
+        ledgers = self.core.replicator.ledgers
         return {slot: dict[str, int](ledgers[slot].heads.items()) if slot in ledgers else {} for slot in call.slots}
 
     @handles
@@ -139,7 +138,7 @@ class SlotInspector:
                         await asyncio.sleep(0)
                     if position <= call.after or (reader := self._open_task(ledger, name, index, spec)) is None:
                         continue
-                    for kind in _list_skipped_sinks(self._registry, reader):
+                    for kind in _list_skipped_sinks(self.registry, reader):
                         skipped.setdefault(kind, []).append(reader.group.name or str(reader.id))
                     if (outputs := self._describe_task(reader)) is not None:
                         tasks.append(outputs)
@@ -149,14 +148,14 @@ class SlotInspector:
 
     def _list_batches(self, slots: list[int], after: tuple[int, str, int]) -> Iterator[tuple[Ledger, str]]:
         """Yield the live and archived batches, from `after` on."""
-        compactor = self._driver.compactor
+        compactor = self.driver.compactor
         for slot in sorted(slots):
-            alive = self._core.replicator.ledgers.get(slot)
+            alive = self.core.replicator.ledgers.get(slot)
             names = {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
             for name in sorted(names.union(compactor.batches.archive.list_batch_names(slot))):
                 if (slot, name) < after[:2]:
                     continue
-                ledger = compactor.read_archived(slot, name) or self._core.replicator.ledgers.get(slot)
+                ledger = compactor.read_archived(slot, name) or self.core.replicator.ledgers.get(slot)
                 if ledger is not None and name in ledger.batches:
                     yield ledger, name
 
@@ -167,21 +166,21 @@ class SlotInspector:
             return None
         task = TaskId(ledger.slot, name, index)
         try:
-            reader = TaskReader(self._core, task, read_wall_ms(), ledger)
+            reader = TaskReader(self.core, task, read_wall_ms(), ledger)
         except KeyError:  # it went into the archive, or out of it, meanwhile
             current = (
-                self._driver.compactor.read_archived(ledger.slot, name) or self._core.replicator.ledgers[ledger.slot]
+                self.driver.compactor.read_archived(ledger.slot, name) or self.core.replicator.ledgers[ledger.slot]
             )
             if name not in current.batches:
                 return None
-            reader = TaskReader(self._core, task, read_wall_ms(), current)
+            reader = TaskReader(self.core, task, read_wall_ms(), current)
         has_run = reader.facts.runs or index in reader.group.done
         return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.group.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         spec = reader.effective.spec
         state = reader.get_state()[0]
-        registry = self._registry
+        registry = self.registry
         if (
             state in ACTIVE_STATES
             or _has_history(registry, reader)
@@ -215,16 +214,16 @@ class SlotInspector:
 
     def _find_reaching_nodes(self, reader: TaskReader) -> list[NodeId]:
         """Return the live nodes that can reach the task's folders, this one first."""
-        live = self._core.ownership.get_live_nodes()
+        live = self.core.ownership.get_live_nodes()
         needs = reader.live_task.needs
-        leasing = self._core.steward.leasing
+        leasing = self.core.steward.leasing
         sinks = leasing.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
         eligible = [
             node
             for node, facts in leasing.node_facts.items()
             if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks)
         ]
-        return sorted(eligible, key=lambda node: (node != self._core.me, node))
+        return sorted(eligible, key=lambda node: (node != self.core.me, node))
 
 
 def _list_stream_sinks(registry: Registry, reader: TaskReader) -> Iterator[tuple[str, PluginTable]]:

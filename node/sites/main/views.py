@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Collection, Iterator
+from dataclasses import dataclass
 
 from collect_node.plurals import format_count
 from collect_node.schema.sites import Site, SiteState, SiteTask, TaskReport
@@ -23,20 +24,20 @@ FULL_WINDOW = 10.0
 """A buffer counts as full if collection has waited for room within this many seconds before the report."""
 
 
+@dataclass(eq=False, repr=False)
 class SiteViews:
-    def __init__(self, directory: SiteDirectory, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._directory = directory
-        self._catalog = catalog
-        self._sightings = sightings
+    directory: SiteDirectory
+    catalog: TaskCatalog
+    sightings: Sightings
 
     async def refresh(self) -> None:
         """Fetch the latest tasks and reports from other nodes. Without sites, that sends no message."""
-        if self._directory.records.by_key:
-            await asyncio.gather(self._catalog.catch_up(), self._sightings.refresh())
+        if self.directory.records.by_key:
+            await asyncio.gather(self.catalog.catch_up(), self.sightings.refresh())
 
     def describe_sites(self, tenant: str | None = None, task_ids: Collection[str] | None = None) -> list[Site]:
         """Describe the sites by name. `task_ids`: only the sites that run one of these tasks, with only those."""
-        records = (site for _, site in sorted(self._directory.records.by_key.items()) if tenant in (None, site.tenant))
+        records = (site for _, site in sorted(self.directory.records.by_key.items()) if tenant in (None, site.tenant))
         keys = self._compare_mask_keys()
         sites = (self._describe_site(site, task_ids, keys) for site in records)
         return [site for site in sites if task_ids is None or site.tasks]
@@ -46,20 +47,20 @@ class SiteViews:
 
     def _compare_mask_keys(self) -> MaskKeyComparison:
         keys = MaskKeyComparison()
-        if not any(entry.mask_secrets for entry in self._catalog.tasks.values()):
+        if not any(entry.mask_secrets for entry in self.catalog.tasks.values()):
             return keys
-        for _, site in sorted(self._directory.records.by_key.items()):
-            for report in self._sightings.get(site.name, site.invitation).report.tasks:
-                entry = self._catalog.tasks.get(report.task)
+        for _, site in sorted(self.directory.records.by_key.items()):
+            for report in self.sightings.get(site.name, site.invitation).report.tasks:
+                entry = self.catalog.tasks.get(report.task)
                 if report.backlog.mask_keys and entry and entry.is_assigned_to(site) and not site.revoked:
                     keys.add_site(entry, site.name, report.backlog.mask_keys)
         return keys
 
     def _describe_site(self, site: SiteRecord, task_ids: Collection[str] | None, keys: MaskKeyComparison) -> Site:
-        seen = self._sightings.get(site.name, site.invitation)
+        seen = self.sightings.get(site.name, site.invitation)
         now = time.time()
         report = seen.report
-        entries = [] if site.revoked else self._catalog.list_tasks(site)
+        entries = [] if site.revoked else self.catalog.list_tasks(site)
         reports = {task.task: task for task in report.tasks}
         tasks = [
             _describe_task(site, entry, reports.get(entry.id), seen, now)
@@ -94,7 +95,7 @@ class SiteViews:
     def _choose_state(self, site: SiteRecord, silence: float) -> SiteState:
         if not site.is_active:
             return "revoked" if site.revoked else "invited"
-        return "online" if silence < self._directory.offline_after else "offline"
+        return "online" if silence < self.directory.offline_after else "offline"
 
 
 def _format_time(seconds: float) -> str:

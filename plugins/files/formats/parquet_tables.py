@@ -3,6 +3,7 @@
 import contextlib
 import functools
 from collections.abc import Callable, Container, Iterator, Sequence
+from dataclasses import dataclass
 from typing import IO, Any
 
 import pyarrow as pa
@@ -40,13 +41,13 @@ DICTIONARY_BYTES = 32 << 10
 column, a dictionary takes more CPU time and more space."""
 
 
+@dataclass(eq=False, repr=False)
 class _Output:
     """The minimal file interface that Arrow needs for writing."""
 
     closed = False
 
-    def __init__(self, write: Callable[[bytes], Any]) -> None:
-        self.write = write
+    write: Callable[[bytes], Any]
 
     def close(self) -> None: ...
 

@@ -6,6 +6,7 @@ The small parts of a run are merged before it is published. Published files are 
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -33,14 +34,14 @@ def is_compacted_file(name: str) -> bool:
     return _COMPACTED_NAME.search(name) is not None
 
 
+@dataclass(eq=False, repr=False)
 class PartMerger:
     """Merges parts for one version of the log."""
 
-    def __init__(self, store: FileStore, log: PublishLog, join_parts: JoinParts, suffix: str) -> None:
-        self._store = store
-        self._log = log
-        self._join_parts = join_parts
-        self._suffix = suffix
+    store: FileStore
+    log: PublishLog
+    join_parts: JoinParts
+    suffix: str
 
     def merge_run(self, run: PublishedRun) -> None:
         """Merge the small hidden parts of a run, and give all its hidden parts the columns of the run."""
@@ -54,7 +55,7 @@ class PartMerger:
 
     def add_empty_file(self, run: PublishedRun, folder: str) -> None:
         """Add a file that has the columns of the run, and no records."""
-        name = f"{folder}/{to_file_name(run.run)}~empty{self._suffix}".lstrip("/")
+        name = f"{folder}/{to_file_name(run.run)}~empty{self.suffix}".lstrip("/")
         blank = PublishedPart(file=name, run=run.run, shard="", from_=None, to=None, records=0, bytes=0, sha256="")
         run.parts.append(self._write_part(blank, [], run.columns))
 
@@ -63,8 +64,8 @@ class PartMerger:
 
         That run takes them over, even if they stay as they are. So they never get into pages, and later runs find them.
         """
-        log = self._log
-        runs = self._log.list_visible_runs()
+        log = self.log
+        runs = self.log.list_visible_runs()
         newest = runs[-1]
         schema = hash_columns(runs[-1].columns)
         runs = [run for run in runs if run.generation == newest.generation]
@@ -77,10 +78,10 @@ class PartMerger:
             taken += small
             merged += small[:start]
             for group in _group_small_parts(small[start:], small_bytes):
-                if len(group) == 1 or not all(log.locate_part(self._store, part) for part in group):
+                if len(group) == 1 or not all(log.locate_part(self.store, part) for part in group):
                     merged += group
                     continue
-                name = f"{folder}/{to_file_name(newest.run)}~merged~{log.sequence}~{len(merged)}{self._suffix}"
+                name = f"{folder}/{to_file_name(newest.run)}~merged~{log.sequence}~{len(merged)}{self.suffix}"
                 merged.append(self._merge_parts(group, name.lstrip("/"), newest.columns))
                 log.discard_parts(group)
         files = {part.file for part in taken}
@@ -94,11 +95,11 @@ class PartMerger:
         return self._write_part(merged, [part.temp or part.file for part in parts], columns)
 
     def _write_part(self, part: PublishedPart, sources: Sequence[str], columns: list[str]) -> PublishedPart:
-        writer = PartWriter(self._store, part.file)
-        writer.temp = self._log.make_temp_name()
+        writer = PartWriter(self.store, part.file)
+        writer.temp = self.log.make_temp_name()
         try:
             writer.write(b"")  # creates the file, even if the format writes nothing
-            self._join_parts(sources, writer, columns)
+            self.join_parts(sources, writer, columns)
             written = writer.finish()
         except BaseException:
             writer.discard()

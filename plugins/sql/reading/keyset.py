@@ -10,6 +10,7 @@ first columns. None means "no position", so a key that is NULL has the position 
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from collect_node.plugin import Position
@@ -18,12 +19,12 @@ from plugins.sql.database import Database, Row, SortKey, SqlCondition, join_and,
 _NO_ROWS = SqlCondition("1 = 0")
 
 
+@dataclass(eq=False, repr=False)
 class Keyset:
     """The order that some sort keys give to the rows."""
 
-    def __init__(self, db: Database, keys: Sequence[SortKey]) -> None:
-        self._db = db
-        self.keys = keys
+    db: Database
+    keys: Sequence[SortKey]
 
     def build_order_by(self, *, reverse: bool = False) -> str:
         return ", ".join(f"{key.expression} {'ASC' if key.descending == reverse else 'DESC'}" for key in self.keys)
@@ -52,7 +53,7 @@ class Keyset:
         return join_and(self._compare_column(key, "=", value) for key, value in self._pair_with_keys(position))
 
     def where_null(self, key: SortKey) -> SqlCondition:
-        return SqlCondition(f"{key.expression} {self._db.null_test}")
+        return SqlCondition(f"{key.expression} {self.db.null_test}")
 
     def _pair_with_keys(self, position: Position) -> list[tuple[SortKey, Any]]:
         return [*zip(self.keys, position if isinstance(position, list) else [position], strict=False)]
@@ -66,7 +67,7 @@ class Keyset:
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
         last_sign = signs[-1] + "=" * inclusive
         plain = all(value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs)
-        if len(pairs) > 1 and self._db.row_comparisons and plain and len({*signs}) == 1:
+        if len(pairs) > 1 and self.db.row_comparisons and plain and len({*signs}) == 1:
             placeholders, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
             columns = ", ".join(_format_operand(key) for key, _ in pairs)
             return SqlCondition(f"({columns}) {last_sign} ({', '.join(placeholders)})", values)
@@ -79,7 +80,7 @@ class Keyset:
 
     def _compare_column(self, key: SortKey, sign: str, value: Any) -> SqlCondition:
         """Compare one column. NULL counts as the highest or the lowest value, as in the database's ORDER BY."""
-        towards_null = sign[0] == (">" if self._db.nulls_last else "<")
+        towards_null = sign[0] == (">" if self.db.nulls_last else "<")
         if value is None:
             parts = [self.where_null(key)] if "=" in sign else []
             if sign != "=" and not towards_null:

@@ -9,6 +9,7 @@ A constant that does not fit its type is refused here, because it would fail in 
 import datetime as dt
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import duckdb
@@ -60,17 +61,17 @@ class BoundExpression(NamedTuple):
     type: Type
 
 
+@dataclass(eq=False, repr=False)
 class ArrowStream:
     """Hands a table to DuckDB as a plain stream. For a `pyarrow.Table` it would import `pyarrow.dataset`."""
 
-    def __init__(self, table: pa.Table) -> None:
-        self._table = table
+    table: pa.Table
 
     def __arrow_c_schema__(self) -> object:
-        return self._table.schema.__arrow_c_schema__()
+        return self.table.schema.__arrow_c_schema__()
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        return self._table.__arrow_c_stream__(requested_schema)
+        return self.table.__arrow_c_stream__(requested_schema)
 
 
 def name_column(index: int) -> str:
