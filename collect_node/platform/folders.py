@@ -105,7 +105,10 @@ else:
     _LINK_TAGS = (stat.IO_REPARSE_TAG_SYMLINK, stat.IO_REPARSE_TAG_MOUNT_POINT)
 
     class _PathFolder:
-        """`parts`: those of its portable path. The prefix that they get lifts the limit of 260 characters."""
+        """A folder that is reached by its path, on systems that cannot open files relative to a descriptor.
+
+        `parts`: those of its portable path. The prefix that they get lifts the limit of 260 characters.
+        """
 
         def __init__(self, parts: tuple[str, ...]) -> None:
             self._parts = parts

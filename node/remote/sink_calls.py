@@ -43,7 +43,10 @@ _KEPT_TYPES = (bytes, Decimal, dt.datetime, dt.date, dt.time, dt.timedelta, uuid
 
 
 class SentBatch(msgspec.Struct, array_like=True):
-    """`extent`: the encoded `start`, `end`, `bytes` and `max_cursor`."""
+    """A batch on its way to or from a remote sink.
+
+    `extent`: the encoded `start`, `end`, `bytes` and `max_cursor`.
+    """
 
     content: EncodedBatch
     extent: bytes
@@ -59,7 +62,10 @@ class SentBatch(msgspec.Struct, array_like=True):
 
 
 class SinkRequest(msgspec.Struct, array_like=True):
-    """`number` rises with each request. `arguments`: an encoded dict. A batch among them travels as `batch`."""
+    """A call of one method of a remote sink.
+
+    `number` rises with each request. `arguments`: an encoded dict. A batch among them travels as `batch`.
+    """
 
     number: int
     method: str
@@ -68,7 +74,10 @@ class SinkRequest(msgspec.Struct, array_like=True):
 
 
 class RefusedRecord(msgspec.Struct, array_like=True):
-    """`request`: the number of the request that carried the record; 0 if none did. `index`: its place in that batch."""
+    """A record that a remote sink has refused.
+
+    `request`: the number of the request that carried the record; 0 if none did. `index`: its place in that batch.
+    """
 
     request: int
     index: int
@@ -89,7 +98,10 @@ class SinkFailure(msgspec.Struct):
 
 
 class SinkReply(msgspec.Struct):
-    """`value`: the encoded result, or the sink's position if it `has_moved`. `batch`: a result of `read_copy`."""
+    """The answer to a `SinkRequest`.
+
+    `value`: the encoded result, or the sink's position if it `has_moved`. `batch`: a result of `read_copy`.
+    """
 
     value: bytes = b""
     batch: SentBatch | None = None

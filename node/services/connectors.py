@@ -62,7 +62,10 @@ log = get_logger(__name__)
 
 
 class ConnectorBody(RequestBody):
-    """`packages`: names with optional versions; by default the connector's name. `pins`: by default the newest."""
+    """A request to install a connector.
+
+    `packages`: names with optional versions; by default the connector's name. `pins`: by default the newest.
+    """
 
     packages: list[Annotated[str, Meta(extra_json_schema=REQUIREMENT_SCHEMA)]] = []
     pins: list[Annotated[str, Meta(extra_json_schema=PIN_SCHEMA)]] = []

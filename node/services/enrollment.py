@@ -45,7 +45,10 @@ class TokenBody(RequestBody):
 
 
 class RevokeBody(RequestBody):
-    """`keep_key`: do not rotate the mesh key. The revoked node knows that key and could use it to let others in."""
+    """A request to revoke a node.
+
+    `keep_key`: do not rotate the mesh key. The revoked node knows that key and could use it to let others in.
+    """
 
     keep_key: bool = False
 

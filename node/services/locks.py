@@ -37,7 +37,10 @@ Ttl = Annotated[
 
 
 class LockBody(RequestBody):
-    """`ttl`: how long to hold the lock. `holder`: the name others see. `token`: the current token, to renew it."""
+    """A request to take or renew a lock.
+
+    `ttl`: how long to hold the lock. `holder`: the name others see. `token`: the current token, to renew it.
+    """
 
     ttl: Ttl = 30.0
     holder: Annotated[str, Meta(max_length=128)] = ""

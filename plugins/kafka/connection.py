@@ -44,7 +44,10 @@ CONSUMER_CONFIG = {
 
 
 class Topic(NamedTuple):
-    """`id`: changes if the topic is created anew; "" before Kafka 2.8. `partitions`: their number."""
+    """A Kafka topic, as the broker describes it.
+
+    `id`: changes if the topic is created anew; "" before Kafka 2.8. `partitions`: their number.
+    """
 
     name: str
     id: str

@@ -49,7 +49,10 @@ class TopicItem(NamedTuple):
 
 @dataclasses.dataclass
 class _Partition:
-    """`fetched`: the offset after the last message that has arrived. `deleted`: its key, if it is a delete."""
+    """The messages of one partition that wait to be merged.
+
+    `fetched`: the offset after the last message that has arrived. `deleted`: its key, if it is a delete.
+    """
 
     fetched: int
     items: deque[TopicItem] = dataclasses.field(default_factory=deque)

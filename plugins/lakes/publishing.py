@@ -109,7 +109,10 @@ def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdi
 
 
 class TablePublisher:
-    """`get_table`: returns the table for a key of `TaskState.tables`."""
+    """Publishes the staged files of a task to its lake tables.
+
+    `get_table`: returns the table for a key of `TaskState.tables`.
+    """
 
     def __init__(self, folder: TaskFolder, get_table: Callable[[str], LakeTable[Any]]) -> None:
         self.folder = folder

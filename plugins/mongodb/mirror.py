@@ -54,7 +54,10 @@ INDEX_CONFLICT = 85
 
 
 class _Write(NamedTuple):
-    """`operation`: for `bulk_write`, or an `Upsert`; None deletes all. `is_repeatable`: twice is the same as once."""
+    """A buffered change of one collection.
+
+    `operation`: for `bulk_write`, or an `Upsert`; None deletes all. `is_repeatable`: twice is the same as once.
+    """
 
     collection: str
     operation: Any

@@ -19,7 +19,10 @@ WIRE_VERSION_6 = 17
 
 
 class ServerInfo(NamedTuple):
-    """`identity`: the name of the replica set, and its id if the user may read that. Empty for a sharded cluster."""
+    """The identity and the version of a MongoDB server.
+
+    `identity`: the name of the replica set, and its id if the user may read that. Empty for a sharded cluster.
+    """
 
     identity: dict[str, str]
     wire_version: int

@@ -39,7 +39,10 @@ class RedisStreamOptions(RedisOptions, kw_only=True):
 
 
 class _StreamPosition(NamedTuple):
-    """`number`: how many entries had been added up to `id`."""
+    """A position in a Redis stream.
+
+    `number`: how many entries had been added up to `id`.
+    """
 
     id: str
     number: int

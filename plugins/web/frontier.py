@@ -75,7 +75,10 @@ FrontierEntry = tuple[str, int | CrawlResult | dict[str, ItemState]]
 
 
 class Frontier:
-    """`waiting`: the URLs that were not started, with their depths. `visited`: the caller counts finished ones."""
+    """The URLs that a crawl has found, and how far it has come with them.
+
+    `waiting`: the URLs that were not started, with their depths. `visited`: the caller counts finished ones.
+    """
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache

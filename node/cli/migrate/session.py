@@ -66,7 +66,10 @@ def run_migration(arguments: MigrationArguments, output: str) -> int:
 
 
 class MigrationSession:
-    """`report` is complete when `run` returns."""
+    """One invocation of `collect migrate`.
+
+    `report` is complete when `run` returns.
+    """
 
     _endpoints: Endpoints
     _records: RecordTable

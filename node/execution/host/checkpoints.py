@@ -32,7 +32,10 @@ _PADDING = 32
 
 
 class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
-    """`key`: see `Job.checkpoint_key`. Without `encrypts` it only decrypts, as after a mask was removed."""
+    """Encrypts and decrypts the checkpoints of a task that masks values.
+
+    `key`: see `Job.checkpoint_key`. Without `encrypts` it only decrypts, as after a mask was removed.
+    """
 
     key: str = ""
     encrypts: bool = False

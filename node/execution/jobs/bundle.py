@@ -68,7 +68,10 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 class BundleRun:
-    """`waiting`: the specs of the members that have not begun. `current`: the running one. `control` interrupts it."""
+    """Runs the members of a bundle, one after the other.
+
+    `waiting`: the specs of the members that have not begun. `current`: the running one. `control` interrupts it.
+    """
 
     def __init__(self, number: int, bundle: JobBundle, host: PluginHost) -> None:
         """Raise CollectError if the first member cannot run here."""

@@ -47,7 +47,9 @@ from state.facts import StreamPlan
 
 
 class InspectedSink(msgspec.Struct, kw_only=True):
-    """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
+    """What an inspection has found in one sink of a stream.
+
+    `table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
     `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
@@ -105,7 +107,9 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 
 
 class Inspection(msgspec.Struct):
-    """`warnings`: about data that the source leaves out, and copies that cannot be read back.
+    """The result of an `InspectJob`.
+
+    `warnings`: about data that the source leaves out, and copies that cannot be read back.
 
     `grown`: the rows of each mirror that has more than `InspectJob.mirrored_rows`, by table.
     `awaits_files`: there is no stream, because the streams are the sheets of files that have not arrived yet.

@@ -46,7 +46,10 @@ _COMMITS = ("commit", "flush", "publish")
 
 
 class SinkServer:
-    """`describe_error` returns the fields of a job report for an error."""
+    """The job that runs a sink on this node for a job on another node.
+
+    `describe_error` returns the fields of a job report for an error.
+    """
 
     def __init__(
         self, plugins: JobPlugins, control: JobControl, describe_error: Callable[[Exception], dict[str, Any]]

@@ -37,7 +37,9 @@ _PREFIX = "(mask key) "
 
 
 class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`salt` is stored, because a task that is moved may get another id.
+    """Records which mask key the rows of a copy were hashed with.
+
+    `salt` is stored, because a task that is moved may get another id.
 
     `run`: the run that has made it. `generation`: None for the binding of a run. `reset`: see `TableRules.refreshed`.
     """

@@ -56,7 +56,10 @@ LARGE_BUNDLE = 100
 
 
 class _BundleEntry(NamedTuple):
-    """`members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs."""
+    """A bundle that the runner has accepted.
+
+    `members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs.
+    """
 
     bundle: JobBundle
     members: set[JobKey]

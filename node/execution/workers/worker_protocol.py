@@ -118,7 +118,10 @@ class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class WorkerReply(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """`value`: the answer, or the problem and `retry_after` if the request was refused."""
+    """The node's answer to a `WorkerCall`.
+
+    `value`: the answer, or the problem and `retry_after` if the request was refused.
+    """
 
     number: int
     ok: bool

@@ -38,7 +38,9 @@ Life = Annotated[
 
 
 class AccessTokenBody(RequestBody):
-    """`role`: what the token allows. `expires`: its lifetime; by default it is valid until revoked.
+    """A request to create an access token.
+
+    `role`: what the token allows. `expires`: its lifetime; by default it is valid until revoked.
 
     `tenant`: where the role applies; by default your own tenant, or the whole mesh if you have none.
     """

@@ -34,7 +34,10 @@ class KeepAlert(RaiseAlert, name="alert-keep"):
 
 
 class RaisedAlert(NamedTuple):
-    """`table`: the table that has stopped, if the alert says so."""
+    """An alert that a plugin has raised.
+
+    `table`: the table that has stopped, if the alert says so.
+    """
 
     symptom: Symptom
     table: str | None
@@ -44,7 +47,10 @@ class RaisedAlert(NamedTuple):
 
 
 class PluginAlerts:
-    """`find_task` opens a task if this node is its steward."""
+    """Keeps the alerts that plugins have raised.
+
+    `find_task` opens a task if this node is its steward.
+    """
 
     def __init__(self, host: ServiceHost, find_task: Callable[[TaskId], LiveTask | None]) -> None:
         self._host = host

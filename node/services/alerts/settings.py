@@ -19,7 +19,10 @@ Mailbox = Annotated[str, msgspec.Meta(pattern=r"^[!-~]+@[!-~]+$(?!\n)")]
 
 
 class Receiver(RequestBody, kw_only=True):
-    """`password`: sent as a bearer token if there is no `user`. `severity`: the lowest severity it receives."""
+    """A destination for alerts.
+
+    `password`: sent as a bearer token if there is no `user`. `severity`: the lowest severity it receives.
+    """
 
     kind: Literal["webhook", "alertmanager", "email", "apprise", "heartbeat"] = "webhook"
     url: str | SecretName
@@ -67,7 +70,10 @@ BOUND_PARSERS: dict[str, Callable[[str | float], float]] = {
 
 
 class AlertRule(RequestBody, kw_only=True):
-    """`tasks`: a name, or a pattern with *. `for_`: how long the condition must hold."""
+    """A rule that raises an alert when a metric passes a threshold.
+
+    `tasks`: a name, or a pattern with *. `for_`: how long the condition must hold.
+    """
 
     metric: Literal["lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"]
     above: str | float | None = None

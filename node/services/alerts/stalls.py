@@ -41,7 +41,10 @@ QUEUE_STUCK = "it waits for a free place, but no other run is about to free one"
 
 
 class ProgressMark(NamedTuple):
-    """`step`: changes whenever the run advances. `read`: the most records read so far. `at`: when either changed."""
+    """How far a run had come when it last advanced.
+
+    `step`: changes whenever the run advances. `read`: the most records read so far. `at`: when either changed.
+    """
 
     step: tuple[object, ...]
     read: int

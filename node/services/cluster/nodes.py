@@ -126,7 +126,10 @@ FORGET_TIMEOUT = 2.0
 
 
 class DrainBody(RequestBody):
-    """`cancel`: stop draining the node."""
+    """A request to drain a node.
+
+    `cancel`: stop draining the node.
+    """
 
     cancel: bool = False
 

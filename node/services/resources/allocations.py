@@ -37,7 +37,10 @@ class RecordPermit(Call[None], name="permit.record"):
 
 
 class AllocationBody(RequestBody):
-    """`ttl`: how long to hold the permit. Seconds, or text such as "10m"."""
+    """A request for a permit.
+
+    `ttl`: how long to hold the permit. Seconds, or text such as "10m".
+    """
 
     ttl: Annotated[float, msgspec.Meta(ge=1, le=86_400)] = 60.0
 

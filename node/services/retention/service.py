@@ -39,7 +39,10 @@ Text = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
 class RetentionBody(RequestBody):
-    """`task`: a name, an id or a pattern; absent: all tasks. `plan`: only count."""
+    """A request to apply the retention rules now.
+
+    `task`: a name, an id or a pattern; absent: all tasks. `plan`: only count.
+    """
 
     task: Text | None = None
     plan: bool = False

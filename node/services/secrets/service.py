@@ -45,7 +45,9 @@ _NAME = Param(
 
 
 class SecretBody(RequestBody):
-    """`hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host.
+    """A request to store a secret.
+
+    `hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host.
 
     `nodes`: the names of the only nodes that store it. Default: all nodes, or the limit that the secret has already.
     `["*"]` lifts that limit.

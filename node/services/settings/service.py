@@ -55,7 +55,10 @@ class SettingBody(RequestBody):
 
 
 class SettingsBody(RequestBody):
-    """`changes`: key -> new value. Null unsets a key."""
+    """A request to change settings.
+
+    `changes`: key -> new value. Null unsets a key.
+    """
 
     changes: dict[str, Any]
     expires: Expiry | None = None

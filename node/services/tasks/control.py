@@ -155,7 +155,9 @@ class FindReplacedCopies(Call[ReplacedCopies | None], name="replaced-copies"):
 
 
 class StateBody(RequestBody):
-    """`cursor`: a value of the incremental field, or a position of the source.
+    """A request to move the cursor of a task.
+
+    `cursor`: a value of the incremental field, or a position of the source.
 
     `streams`: in its place, the cursors of some streams by their name. The other streams keep theirs.
     """
@@ -176,7 +178,10 @@ class BackfillBody(RequestBody):
 
 
 class NormalBody(RequestBody):
-    """`run`: its id; by default the last unusual run. `undo`: remove the mark."""
+    """A request to mark an unusual run as normal.
+
+    `run`: its id; by default the last unusual run. `undo`: remove the mark.
+    """
 
     run: str | None = None
     undo: bool = False

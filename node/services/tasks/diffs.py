@@ -58,7 +58,9 @@ _COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.t
 
 
 class DiffBody(RequestBody):
-    """`quick`: compare only the numbers of rows. `repair`: rewrite the rows that differ. `streams`: compare only the
+    """A request to compare the copy of a task with its source.
+
+    `quick`: compare only the numbers of rows. `repair`: rewrite the rows that differ. `streams`: compare only the
     streams with these names or patterns. `rate`: rows to read from the source each second. `site`: for a task with
     `sites`, compare only this one.
     """

@@ -62,7 +62,10 @@ REPORT_DELAY = 2.5
 
 
 class InspectedCopies(msgspec.Struct):
-    """`foreign`: the streams whose copies have rows that the task has not written. `grown`: see `Inspection`."""
+    """The answer to `InspectCopies`.
+
+    `foreign`: the streams whose copies have rows that the task has not written. `grown`: see `Inspection`.
+    """
 
     foreign: list[str]
     grown: dict[str, int]

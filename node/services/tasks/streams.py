@@ -94,7 +94,10 @@ class ReadStreams(TaskCall[list[StreamDetail]], name="streams"):
 
 
 class FoundStreams(msgspec.Struct):
-    """`more`: the node has more tasks than it has read."""
+    """The streams that one node has found for a list.
+
+    `more`: the node has more tasks than it has read.
+    """
 
     streams: list[StreamSummary]
     tones: dict[StreamTone, int]

@@ -63,7 +63,9 @@ _Labels = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^[^=,]+=[^=,]+
 
 
 class SiteBody(RequestBody):
-    """`labels`: they select its tasks. `tenant`: whose tasks it runs. `expires`: the lifetime of the token; by default
+    """A request to add a site.
+
+    `labels`: they select its tasks. `tenant`: whose tasks it runs. `expires`: the lifetime of the token; by default
     7 days. `urls`: the HTTPS addresses that it dials, if they are not those of the nodes. `replace`: issue a token
     although the site has joined, for a new computer; the old one is refused from then on.
 
@@ -79,7 +81,10 @@ class SiteBody(RequestBody):
 
 
 class LabelsBody(RequestBody):
-    """`labels`: the labels to set; null removes one. Other labels stay."""
+    """A request to change the labels of a site.
+
+    `labels`: the labels to set; null removes one. Other labels stay.
+    """
 
     labels: dict[str, str | None]
 

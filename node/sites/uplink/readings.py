@@ -86,7 +86,10 @@ class _MainSession:
 
 
 class SourceReadings:
-    """`find_task`: returns the local task for an id in the main mesh, if the site runs it."""
+    """Serves the sessions in which the main mesh reads a source of this site.
+
+    `find_task`: returns the local task for an id in the main mesh, if the site runs it.
+    """
 
     def __init__(self, host: ServiceHost, link: Link, find_task: Callable[[str], Task | None]) -> None:
         self._host = host

@@ -39,7 +39,9 @@ REQUEST_BYTES = (16_384, 261_120)
 
 
 class UploadRules(msgspec.Struct, frozen=True, kw_only=True):
-    """`path`, `min_age`: the options. `has_lines`: the format has one record on each line.
+    """The rules for files that may still be uploading.
+
+    `path`, `min_age`: the options. `has_lines`: the format has one record on each line.
 
     `need`: "all" files must be complete, "any" one of them, or "none", because a later run reads the others.
     `follows`: the local text files that may be read while they grow.

@@ -162,7 +162,10 @@ async def _run_for_tables(tables: Iterable[str], action: Callable[[str], Awaitab
 
 
 class FileHistory(Sink[Any], Verifiable, Erasable):
-    """`root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder."""
+    """The sink that writes a history of changes to files.
+
+    `root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder.
+    """
 
     def __init__(self, root: FolderSink[Any], create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
         self._root = root

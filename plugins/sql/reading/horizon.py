@@ -35,7 +35,10 @@ class PendingBound(msgspec.Struct, array_like=True):
 
 
 class Horizon(NamedTuple):
-    """`value`: the highest safe cursor value; None if none is known. `processes`: the ids of the sessions to blame."""
+    """The limit that open transactions set to an incremental run.
+
+    `value`: the highest safe cursor value; None if none is known. `processes`: the ids of the sessions to blame.
+    """
 
     value: Any
     processes: Sequence[int]

@@ -13,7 +13,9 @@ from plugins.sql.url import SUBQUERY_SUFFIX
 
 
 class Relation(msgspec.Struct, frozen=True, kw_only=True):
-    """`source`: the SQL after FROM. `key`: the columns that order the rows, and `order`: how they do it.
+    """A table or a query, with the order in which its rows are read.
+
+    `source`: the SQL after FROM. `key`: the columns that order the rows, and `order`: how they do it.
 
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
     `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
