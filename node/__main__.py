@@ -141,16 +141,15 @@ async def _start_node(app: "NodeApp") -> None:
 
     from node.app import NO_ROOT_WARNING
 
-    config = app.config
     started = await app.start()
     kind = "a new mesh" if started.founded else f"mesh {started.cluster.mesh_id}"
     sys.stdout.write(  # in one write: other threads log to the same stream, and programs parse these lines
-        f"collect-node {app.version} {config.node.name} ({app.me}) in {kind}\n"
+        f"collect-node {app.version} {app.config.node.name} ({app.me}) in {kind}\n"
         f"http  {app.url}\nmesh  {app.membership.address}\n"
         "join others with:  the command that `collect token join` prints\n"
     )
     sys.stdout.flush()
-    if "default" not in config.roots:
+    if "default" not in app.config.roots:
         print(NO_ROOT_WARNING, file=sys.stderr)
     if is_root_user():
         structlog.get_logger().warning(ROOT_WARNING)

@@ -203,8 +203,7 @@ class NodeApp(LocalNode):
         self._background = background = BackgroundTasks()
         stack.push_async_callback(background.stop)
         bearers = TokenClients(host.access)
-        token_file = self.config.http.token_file
-        self.api_token = ApiToken(host.data, token_file, lambda: host.ring.current, bearers)
+        self.api_token = ApiToken(host.data, self.config.http.token_file, lambda: host.ring.current, bearers)
         stack.callback(tokens.link_token(web.server.address[1], self.api_token.path))
         await self._serve_api(host, web)
         stack.push_async_callback(web.server.stop)  # stopped first: requests in progress need the other parts

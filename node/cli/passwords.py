@@ -126,7 +126,6 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
 
 def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System) -> ConnectionSpec:
     url = _split_url(match)
-    scheme = url.scheme
     parameter = url.pop_parameter("password")
     url.password = spec.password or url.password or parameter or None
     if not system.password_variable:
@@ -134,13 +133,13 @@ def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System)
     if url.get_parameter("sslrootcert") != "system":
         url.files["ca"] = url.pop_parameter(*_TLS_PARAMETERS["ca"])
     url.files |= {name: url.pop_parameter(*_TLS_PARAMETERS[name]) for name in ("cert", "key")}
-    if scheme in ("postgresql", "postgres"):
+    if url.scheme in ("postgresql", "postgres"):
         _complete_postgresql(url, is_tunneled=spec.ssh is not None)
-    elif scheme in ("mysql", "mariadb"):
+    elif url.scheme in ("mysql", "mariadb"):
         _complete_mysql(url, is_tunneled=spec.ssh is not None)
     elif not (password := url.password or os.environ.get(system.password_variable)):
         url.user, url.password = _read_netrc(url.host, url.user)
-    elif url.user or url.password or not scheme.startswith("mongodb"):  # MongoDB has no password without a user
+    elif url.user or url.password or not url.scheme.startswith("mongodb"):  # MongoDB has no password without a user
         url.password = password
     return replace(spec, url=str(url), password=url.password, tls=_read_tls_files(url.files, spec.tls))
 

@@ -255,17 +255,16 @@ class JoinServer:
 
     async def _redeem_token(self, route: bytes, hello: Hello) -> None:
         """Admit a node with a one-time token. The use counts at once, and is on disk before the node is answered."""
-        records = self._records
         node = hello.entry.id
         try:
-            join_token = records.join_tokens.redeem_token(hello.join_token, node, time.time())
+            join_token = self._records.join_tokens.redeem_token(hello.join_token, node, time.time())
         except (JoinTokenRefused, BadRoster) as error:
             self._send_reply(route, JoinRefusal(JoinReason.TOKEN, str(error)))
             return
         self._hooks.on_redeemed(join_token)
         answer = self._admit_node(hello.entry)
         if isinstance(answer, Welcome):
-            answer = msgspec.structs.replace(answer, key=records.ring.current.to_bytes())
+            answer = msgspec.structs.replace(answer, key=self._records.ring.current.to_bytes())
         try:
             await asyncio.to_thread(self._hooks.save)
         except OSError as error:

@@ -281,10 +281,9 @@ class SwimDriver:
     def _create_swim(self, settings: MembershipConfig) -> Swim:
         meta = msgspec.structs.replace(settings.meta, join=self.join_address)
         keys = self._identity.keys
-        boot = self._identity.boot
         self._own = RosterEntry(
             public_key=keys.pair.public,
-            boot=boot,
+            boot=self._identity.boot,
             name=meta.name,
             gossip=self.address,
             bulk=settings.bulk,
@@ -292,7 +291,7 @@ class SwimDriver:
         )
         return Swim(
             me=keys.id,
-            boot=boot,
+            boot=self._identity.boot,
             address=self.address,
             meta=meta,
             config=settings.config,

@@ -94,14 +94,13 @@ class EndpointReader:
 
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
         endpoint = self._endpoint
-        options = self._options
         url = URL(render_url(endpoint.url, values))
         bare = HttpRequest(
             method=endpoint.method,
             url=url,
             headers={},
-            timeout=options.timeout,
-            max_bytes=options.max_bytes,
+            timeout=self._options.timeout,
+            max_bytes=self._options.max_bytes,
             format=endpoint.format,
             cache=endpoint.cache,
         )

@@ -180,12 +180,11 @@ class TableEdit:
         )
 
     def _replace_files(self, files: Sequence[DataFile], rows: Iterable[pa.Table]) -> DataFile:
-        store = self._table.store
         partition = files[0].partition
-        self.written.append(name := write_parquet(store, partition, self._arrow, rows))
+        self.written.append(name := write_parquet(self._table.store, partition, self._arrow, rows))
         for file in files:
             self._files.pop(file.name, None)
-        if (new := describe_file(store, name, partition)[0]).rows:
+        if (new := describe_file(self._table.store, name, partition)[0]).rows:
             self._files[name] = new
         return new
 

@@ -249,13 +249,12 @@ class MongoSource(Source[MongoSourceOptions]):
 
     def _build_filter(self, context: CollectContext, low: Any) -> MongoFilter:
         """Build the filter for the rest of the shard after this `_id`."""
-        request = context.request
         shard = context.shard
         end = shard.end[0] if shard.end else None
         parts = [match_id_range(low, None if end is None else from_position(end)), self._user_filter]
-        if request.range is not None and shard.covers is not None:
-            parts.append(match_range_superset(request.range.field, *shard.covers))
-        if (since := request.since) is not None:
+        if context.request.range is not None and shard.covers is not None:
+            parts.append(match_range_superset(context.request.range.field, *shard.covers))
+        if (since := context.request.since) is not None:
             window = _parse_window(shard)
             parts.append(
                 match_range_superset(since.field, since.value) if window is None else window.build_filter(since)

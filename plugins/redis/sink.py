@@ -220,12 +220,11 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
 
     def _encode_record(self, record: Record) -> tuple[str, Any]:
         """Return the key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
-        options = self.options
         fields = encode_fields(record)
         if not fields:
             raise RecordError(record, "the record has no fields with values", code="value")
-        if options.stream is not None:
-            return options.stream, fields
+        if self.options.stream is not None:
+            return self.options.stream, fields
         return fill_key_template(self._template, record, "key"), fields
 
     async def _commit_batch(self, redis: Client, expected: Position, step: BufferedBatch, max_cursor: Any) -> None:

@@ -309,13 +309,12 @@ def create_tls_context(settings: ConnectionSettings) -> ssl.SSLContext:
 def build_unreachable_error(settings: ConnectionSettings, error: BaseException) -> CollectError:
     """Build the error for a server that does not answer, or does not meet the `tls` setting."""
     url = settings.url
-    tls = settings.tls
     where = url.server
     if (untrusted := explain_certificate_error(where, error, _UNTRUSTED_REMEDY)) is not None:
         return untrusted
-    if "SSL" in str(error) and tls in ("on", "verify"):
+    if "SSL" in str(error) and settings.tls in ("on", "verify"):
         reason = "it does not encrypt connections"
-        remedy = str(Phrase("tls-required", f'the task asks for it with tls = "{tls}", or in its URL'))
+        remedy = str(Phrase("tls-required", f'the task asks for it with tls = "{settings.tls}", or in its URL'))
     else:
         reason = (isinstance(error, OSError) and describe_os_error(error)) or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"

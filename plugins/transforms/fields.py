@@ -562,12 +562,11 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _map_schema(self, schema: Schema, present: Iterable[str]) -> Schema:
         """Return the schema of the output. `present`: the names in the records, which may be repeated."""
-        options = self.options
         fields = schema.index_fields()
-        if not fields.keys() >= options.types.keys():
+        if not fields.keys() >= self.options.types.keys():
             # To declare a cast field in its place, the other undeclared fields get a type that sinks infer.
             more = {name: Field(name, NULL, inferred=True) for name in dict.fromkeys(present) if name not in fields}
-            fields |= more if more.keys() & options.types else {}
+            fields |= more if more.keys() & self.options.types else {}
         if not fields:
             return schema
         names = dict(self._names(tuple(fields))[0])
@@ -580,11 +579,10 @@ class FieldsTransform(Transform[FieldsOptions]):
         return Schema(tuple(output.values()), tuple(names[name] for name in schema.key) if has_key else ())
 
     def _is_key_kept(self, field: Field, names: Mapping[str, str]) -> bool:
-        options = self.options
         new = names[field.name]
-        loses_time = options.types.get(field.name) == "date" and field.type.kind in ("datetime", "timestamp")
-        is_overwritten = new in options.set or list(names.values()).count(new) > 1
-        return not (field.name in options.mask or loses_time or is_overwritten)
+        loses_time = self.options.types.get(field.name) == "date" and field.type.kind in ("datetime", "timestamp")
+        is_overwritten = new in self.options.set or list(names.values()).count(new) > 1
+        return not (field.name in self.options.mask or loses_time or is_overwritten)
 
     def _change_field(self, field: Field, *, is_key: bool) -> Field:
         options = self.options

@@ -517,7 +517,6 @@ class _Crawl:
     def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
         url = visit.url
         target = "".join(page.links)
-        frontier = self._frontier
         if self._detect_redirect_loop(url, page.links):
             self._skip_page(url, Dropped("redirect to itself", example=url))
             return
@@ -527,10 +526,10 @@ class _Crawl:
             return
         if not (target and self._scope.has_site(target)):
             self._skip_page(url, Dropped("redirect to another site", example=target))
-        elif frontier.is_sitemap(url):
+        elif self._frontier.is_sitemap(url):
             self._expect_sitemaps(page.links)
         self._follow_links(visit, page)
-        frontier.set_result(url, CrawlResult("redirect" if page.temporary else "moved", target))
+        self._frontier.set_result(url, CrawlResult("redirect" if page.temporary else "moved", target))
 
     def _handle_sitemap(self, visit: _Visit, page: WebPage) -> None:
         if page.kind == "index":
@@ -641,7 +640,6 @@ class _Crawl:
         requested now, if it has not been visited yet, and the two are compared.
         """
         url = page.canonical
-        frontier = self._frontier
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
             return None
         if not (
@@ -650,10 +648,10 @@ class _Crawl:
             and self._visitor.extractor.is_stored(visit.url)
         ):
             return None
-        earlier_result = frontier.results.get(url) or self._originals.get(url)
+        earlier_result = self._frontier.results.get(url) or self._originals.get(url)
         if earlier_result is not None and not _is_duplicate_page(visit.url, page, url, earlier_result):
             return None
-        if frontier.has_record(url):
+        if self._frontier.has_record(url):
             return url
         ahead = next((other for other in self._visits if other.url == url), None)
         ahead = ahead or (await self._schedule_visits([(url, visit.depth)]))[0]

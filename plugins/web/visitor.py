@@ -53,13 +53,12 @@ class PageFetcher:
         self.client = SiteClient(context, seeds)
         self._options: CrawlOptions = context.options
         options = self._options
-        client = self.client
-        self._browser = Browser(client) if options.render else None
+        self._browser = Browser(self.client) if options.render else None
         self._rendered = CrawlScope(["*"], options.render if isinstance(options.render, list) else [], [])
         self._tabs = asyncio.Semaphore(min(MAX_TABS, options.concurrency))
-        self._session = LoginSession(client, options.login, seeds[0], self._browser) if options.login else None
+        self._session = LoginSession(self.client, options.login, seeds[0], self._browser) if options.login else None
         self._downloader = options.download and Downloader(
-            client, self._session, options.download, seeds[0], is_preview=is_preview
+            self.client, self._session, options.download, seeds[0], is_preview=is_preview
         )
         self._parameters = ParameterFilter(options, context.warn)
         self.extractor = Extractor(options)

@@ -367,10 +367,9 @@ def _control_by_filter(request: ControlRequest) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
     action = request.action
     selection = request.selection
-    endpoint = request.endpoint
     filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
     if not selection.yes:
-        page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
+        page = call_mesh(request.endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
         if page.partial:
             print_warning(page.explain_missing())
@@ -387,7 +386,7 @@ def _control_by_filter(request: ControlRequest) -> int:
         )
         return await send_confirmed(send, yes=selection.yes)
 
-    count = call_mesh(endpoint, apply_to_matches)
+    count = call_mesh(request.endpoint, apply_to_matches)
     print(f"{action}: applied to {format_count(count, 'task')}")
     _note_changed_policy(request)
     return OK

@@ -230,7 +230,10 @@ async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:
 
 
 class BundleQueue:
-    """`schedule(run, tenant)`: arranges a call of `run_bundle`. `slow`: seconds above which a member is slow."""
+    """The bundles that wait or run in one process.
+
+    `schedule(run, tenant)`: arranges a call of `run_bundle`. `slow`: seconds above which a member is slow.
+    """
 
     def __init__(
         self,

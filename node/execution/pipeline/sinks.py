@@ -214,17 +214,15 @@ class ShardSinks:
             await self._open_sink(index)
 
     async def _create_sink(self, index: int) -> None:
-        spec = self._facts.spec
-        job = self._facts.job
-        self.step = f"sink {spec.sink[index]['plugin']}"
+        self.step = f"sink {self._facts.spec.sink[index]['plugin']}"
         plugin = await self._plugins.create_sink(index)
         earlier_rejects = DeadLetters(
-            job.key.shard,
-            allowed=job.dead_budget,
+            self._facts.job.key.shard,
+            allowed=self._facts.job.dead_budget,
             secrets=self._plugins.credentials.secret_values,
             list_hidden=self._plugins.list_hidden_fields,
         )
-        ordinal = 1 + len(spec.transform) + index
+        ordinal = 1 + len(self._facts.spec.transform) + index
         versions = create_version_filter(self._plugins, index)
         self._sinks.append(
             ShardSink(

@@ -28,14 +28,13 @@ class MirrorAlterations:
         self._control = control
 
     def explain_obstacle(self, table: str) -> str:
-        plugins = self._plugins
-        spec = plugins.facts.spec
-        if plugins.facts.writes_to_buffer:
+        spec = self._plugins.facts.spec
+        if self._plugins.facts.writes_to_buffer:
             return "other sites may share its copy"
         if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
             return "the sink cannot apply that in place"
         rule = streams.merge_stream_rules(spec, name_table_stream(self._facts, table))
-        if plugins.binder.hides or spec.transform or rule.transform:
+        if self._plugins.binder.hides or spec.transform or rule.transform:
             return "the task has transforms"
         if rule.key or any(sink.get("key") for sink in spec.sink):
             return "the task has a key of its own"

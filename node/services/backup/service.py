@@ -104,14 +104,13 @@ class BackupService(Service):
             yield f"the backup lacks the tasks of node {node}; add [backup] to its node.toml"
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        shipper = self.shipper
         drill = self.drill
-        if shipper is None:
+        if self.shipper is None:
             return ()
         failed = int(drill is not None and bool(drill.problems))
         return (
-            Metric("collect_backup_lag_seconds", "gauge", "How far the backup is behind.", shipper.lag),
-            Metric("collect_backup_bytes_total", "counter", "Bytes written to the backup.", shipper.written),
+            Metric("collect_backup_lag_seconds", "gauge", "How far the backup is behind.", self.shipper.lag),
+            Metric("collect_backup_bytes_total", "counter", "Bytes written to the backup.", self.shipper.written),
             Metric("collect_backup_drill_failed", "gauge", "1 if the last drill has failed.", failed),
         )
 

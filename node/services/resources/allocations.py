@@ -77,14 +77,13 @@ class Allocations:
         ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
         """
         key = permit.key
-        holder = permit.holder
         limited, rated = await self._require_limits(key)
-        renews = limited and self._until.get((key, holder), 0) > read_boottime()
+        renews = limited and self._until.get((key, permit.holder), 0) > read_boottime()
         shared = SharedRate(self._host.rpc.call_local, key, Unlimited())
         try:
             async with asyncio.timeout(MAX_WAIT):
                 if limited:
-                    await shared.claim_permit(CLIENT_PREFIX + holder)
+                    await shared.claim_permit(CLIENT_PREFIX + permit.holder)
                 if rated and not renews:
                     await shared.take()
         except TimeoutError:
@@ -92,7 +91,7 @@ class Allocations:
             raise shared.refusal or build_refusal(409, "busy", detail, retry_after=1.0) from None
         if not limited:
             return permit
-        await self._host.ask_live_nodes(RecordPermit(key, holder, body.ttl))
+        await self._host.ask_live_nodes(RecordPermit(key, permit.holder, body.ttl))
         return msgspec.structs.replace(permit, expires_in=body.ttl)
 
     @delete(_PATH, role="operator", scope="tenant", problems=(404,), destroys=False)

@@ -59,12 +59,11 @@ LIMITS = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, *SHARED_MEMORY.values())
 
 
 def apply_resource_limits(host: ServiceHost) -> None:
-    core = host.core
     settings = host.settings
     node = host.config.node
     mesh_limit = settings.get(NODE_CONCURRENCY, node.name) or settings.get(CONCURRENCY)
-    node_limit = core.config.concurrency if "collect" in node.roles else 0
-    core.executor.concurrency = min(mesh_limit or node_limit, node_limit)
+    node_limit = host.core.config.concurrency if "collect" in node.roles else 0
+    host.core.executor.concurrency = min(mesh_limit or node_limit, node_limit)
     memory = host.config.resources.worker_memory
     host.memory.worker_limit = min(settings.get(MEMORY) or memory, memory)
     host.memory.limits = {

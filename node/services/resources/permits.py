@@ -137,7 +137,6 @@ class SharedPermits:
     async def give_permit(self, call: GivePermit) -> bool:
         """Return False if the caller must claim again. Raises Refused 503 without the lock."""
         key = call.key
-        request = call.request
         now = read_boottime()
         if (setting := self.get_setting(key)) is None:
             return True
@@ -149,11 +148,11 @@ class SharedPermits:
         given = None
         match call.action:
             case "claim":
-                given = permits.claim_permit(request, now)
+                given = permits.claim_permit(call.request, now)
             case "renew":
-                permits.renew_permit(request, now)
+                permits.renew_permit(call.request, now)
             case _:
-                permits.release(request, setting, call.outcome, now)
+                permits.release(call.request, setting, call.outcome, now)
         if lock.until <= now:
             raise build_refusal(503, "no-turn", lock.trouble)
         permits.grant_waiting_claims(setting, now)

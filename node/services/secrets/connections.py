@@ -359,7 +359,6 @@ class ConnectionRoutes:
 
     @handles
     async def _probe_here(self, call: ProbeConnection) -> ConnectionTest:
-        host = self._host
         tenant = call.connection.tenant
         if self._running[tenant] >= MAX_CONCURRENT_TESTS:
             raise build_refusal(429, "busy", "other connections of the tenant are being tested", retry_after=2)
@@ -368,12 +367,12 @@ class ConnectionRoutes:
         )
         self._running[tenant] += 1
         try:
-            report = await host.run_in_worker(job, 2 * PROBE_TIMEOUT)
+            report = await self._host.run_in_worker(job, 2 * PROBE_TIMEOUT)
         finally:
             self._running -= Counter([tenant])
         if report.state != "done":
             raise build_refusal(422, "connection-failed", report.error or "the test was interrupted; try again")
-        return replace(msgspec.convert(report.result, ConnectionTest), node=host.config.node.name)
+        return replace(msgspec.convert(report.result, ConnectionTest), node=self._host.config.node.name)
 
 
 @contextlib.contextmanager

@@ -24,7 +24,6 @@ def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bo
 def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
     """Build the facts that give a companion this spec, and start a run unless it has a schedule."""
     place = locate_companion(task.id, task.group.tenant, kind)
-    core = store.core
     store.driver.compactor.restore_batch(place.slot, place.batch)
     if (companion := find_companion(store, task, kind, deleted=True)) is None:
         content = hashlib.blake2b(spec, digest_size=12).hexdigest()
@@ -37,8 +36,8 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
             name=f"{task.id}.{kind}",
         )
         origin = SubmitOrigin(
-            node=task.group.origin, writer=core.writer, roots=task.group.roots,
-            slots=core.config.slots,
+            node=task.group.origin, writer=store.core.writer, roots=task.group.roots,
+            slots=store.core.config.slots,
         )  # fmt: skip
         return user_facts.build_submit_facts(
             submission, origin, tenant=task.group.tenant, key=key, now_ms=read_wall_ms()

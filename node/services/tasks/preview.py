@@ -155,13 +155,12 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         first = specs[0]
-        quotas = self._host.quotas
         if first.spec.sites is not None:
             raise build_site_refusal("read its source", "remove `sites` from the file, and try it at one of the sites")
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
-        quotas.reserve_tasks(first.tenant, 0)
-        quotas.charge_submit_rate(first.tenant, 1)
+        self._host.quotas.reserve_tasks(first.tenant, 0)
+        self._host.quotas.charge_submit_rate(first.tenant, 1)
         node = self._choose_node(first)
         sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first), node)
         try:

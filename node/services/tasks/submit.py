@@ -469,7 +469,6 @@ class TaskCreator:
     def _plan_resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
         """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
         key = call.key
-        force = call.force
         if submission.name is None:
             if entry.content != submission.content:
                 raise _refuse_conflict(submission)
@@ -485,8 +484,8 @@ class TaskCreator:
             # The request was delayed: a node that was frozen still answers what it had received.
             detail = f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
             raise build_refusal(409, "deleted", f"{detail}; to create it again, use another key")
-        anew = spec.mode == "incremental" and not deleted and force
-        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=force)):
+        anew = spec.mode == "incremental" and not deleted and call.force
+        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=call.force)):
             return []
         commands: list[Command] = []
         if deleted:
@@ -496,7 +495,7 @@ class TaskCreator:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
         if commands and not call.confirmed:
             require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
-        start = StartRun(name_run("submit", reader, key), force=force)
+        start = StartRun(name_run("submit", reader, key), force=call.force)
         if submitted.sites is not None and not deleted:
             commands.append(CommandSites("run"))
         # With `after` or `sites`, the request only ends a cancel. The run is left to the upstream tasks or the sites.

@@ -159,11 +159,10 @@ class ArchiveCheck:
             self._repairing.discard((slot, batch))
 
     def _try_compact_slot(self, slot: int) -> bool:
-        compactor = self._driver.compactor
         ledger = self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return False
-        compactor.compact_slot(slot)
+        self._driver.compactor.compact_slot(slot)
         return True
 
     async def _restore_row_from_replicas(self, slot: int, batch: str) -> bool:

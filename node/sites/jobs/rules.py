@@ -113,7 +113,6 @@ class SiteRules:
         self._label = streams.get_stream_label(spec.source, self._source)
 
     def check_run(self, run: SiteRun) -> None:
-        spec = self._spec
         table = self._spec.sink[0]
         if run.stream:
             if not self._source.offers_streams or self._label not in ("", run.stream):
@@ -121,14 +120,14 @@ class SiteRules:
             self.check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
             raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
-        if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
+        if run.task_mode not in (self._spec.mode, "full") or (run.changes and not self._source.captures_changes):
             raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
         modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
         if not run.stream and run.mode == "upsert" and not _matches_key(table.get("key"), run.key):
             raise _build_refusal(f"the key {', '.join(run.key)}")
-        rule = streams.merge_stream_rules(spec, run.stream)
+        rule = streams.merge_stream_rules(self._spec, run.stream)
         if run.stream and run.mode == "upsert" and not run.changes:
             mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode
             if mode != run.mode or not _matches_key(rule.key, run.key):

@@ -167,7 +167,6 @@ class SnapshotPlanner:
 
     async def plan_table(self, table: Relation, request: CollectRequest, tables: int) -> Sequence[ShardPlan]:
         """Return the shards of a table, without their keys. `tables`: how many the run copies in full."""
-        context = self._context
         db = self._db
         whole = replace(request, hints={**request.hints, "shards": 1})
         if tables == 1 and table.keyless:  # it is read in one statement
@@ -176,20 +175,19 @@ class SnapshotPlanner:
         snapshot = await self.choose_snapshot(table.table, is_alone=tables == 1, is_small=is_small)
         is_serial = not (snapshot.missing or db.exports_snapshots)
         plans = await plan_shards(db, table, whole if is_small or is_serial else request)
-        return assign_snapshot(context, plans, snapshot, pinned=is_serial and bool(snapshot.id))
+        return assign_snapshot(self._context, plans, snapshot, pinned=is_serial and bool(snapshot.id))
 
     async def choose_snapshot(
         self, table: TableName | None, *, is_alone: bool = False, is_small: bool = False
     ) -> ShardSnapshot:
         """Return the snapshot for a table, and take it if it is the first. `is_alone`: the run has no other table."""
         context = self._context
-        db = self._db
         if self._versions is None:
             self._versions = {} if is_small and not context.options.parsed_url.path else await self._read_versions()
-        snapshot = ShardSnapshot(missing="" if is_small else await db.reader.explain_missing_snapshot(table))
-        if not (is_small or snapshot.missing) and (not is_alone or db.exports_snapshots):
+        snapshot = ShardSnapshot(missing="" if is_small else await self._db.reader.explain_missing_snapshot(table))
+        if not (is_small or snapshot.missing) and (not is_alone or self._db.exports_snapshots):
             snapshot = self._shared = self._shared or await self._take_snapshot()
-        if not db.exports_snapshots and (holder := get_holders(context).get(snapshot.id)):
+        if not self._db.exports_snapshots and (holder := get_holders(context).get(snapshot.id)):
             with contextlib.suppress(SnapshotLost):  # the shard meets it again
                 await holder.note_table(table)
         return replace(snapshot, version=pick_version(self._versions, table))
