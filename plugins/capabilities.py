@@ -39,8 +39,11 @@ def require_capability(plugin: object, capability: Callable[..., CapabilityT]) -
     Raises Permanent if it is none. The node that has accepted the request may have another version of the plugin.
     """
     if not isinstance(plugin, cast("type", capability)):  # mypy refuses an abstract class where `type` is declared
-        remedy = "install the same version of the plugin on all nodes"
-        raise Permanent(f"it lacks the capability {capability.__name__} on this node; {remedy}", code="plugin")
+        raise Permanent(
+            f"it lacks the capability {capability.__name__} on this node; "
+            "install the same version of the plugin on all nodes",
+            code="plugin",
+        )
     return cast("CapabilityT", plugin)
 
 

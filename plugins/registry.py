@@ -176,8 +176,10 @@ class Registry:
         """Return the class of a sink that `locate_output` has found. Raises Permanent if it writes no files here."""
         plugin = self.get_sink(name)
         if not issubclass(plugin, WritesFiles):
-            remedy = "install the same version of the plugin on all nodes"
-            raise Permanent(f"the sink {name!r} writes no files on this node; {remedy}", code="plugin")
+            raise Permanent(
+                f"the sink {name!r} writes no files on this node; install the same version of the plugin on all nodes",
+                code="plugin",
+            )
         return plugin
 
     def get_transform(self, name: str) -> type[Transform]:

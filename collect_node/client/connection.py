@@ -446,8 +446,9 @@ def _translate_errors() -> Iterator[None]:
     try:
         yield
     except aiohttp.ClientConnectorCertificateError as error:
-        reason = f"{error}; set SSL_CERT_FILE to a PEM file with the certificates to trust"
-        raise _NoResponse(reason, sent=False) from error
+        raise _NoResponse(
+            f"{error}; set SSL_CERT_FILE to a PEM file with the certificates to trust", sent=False
+        ) from error
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
         reason = "connection refused" if error.errno == errno.ECONNREFUSED else str(error)
         raise _NoResponse(reason or type(error).__name__, sent=False) from error

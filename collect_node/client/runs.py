@@ -108,9 +108,9 @@ async def wait_for_runs(
 ) -> RunResult:
     """Wait until the run of each task has ended. `deadline` is a time of `monotonic`. Raises WaitTimeout."""
     if names := [task.name or task.id for task in tasks if "sites" in task.spec]:
-        remedy = f"`collect show {names[0]}` shows how far each site is"
         raise InvalidInput(
-            f"{names[0]} runs at its sites, each at its own pace, so there is no run to wait for; {remedy}"
+            f"{names[0]} runs at its sites, each at its own pace, so there is no run to wait for; "
+            f"`collect show {names[0]}` shows how far each site is"
         )
     runs = [_AwaitedRun(task) for task in tasks]
 

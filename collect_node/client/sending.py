@@ -217,8 +217,9 @@ class _DataSender:
     def _find_profile(self, name: str) -> ColumnProfile:
         if name not in self._profiles:
             if len(self._profiles) == MAX_FIELDS:
-                remedy = "put those with changing names into one dict"
-                raise InvalidInput(f"source: it has more than {MAX_FIELDS} fields; {remedy}")
+                raise InvalidInput(
+                    f"source: it has more than {MAX_FIELDS} fields; put those with changing names into one dict"
+                )
             self._profiles[name] = ColumnProfile()
         return self._profiles[name]
 

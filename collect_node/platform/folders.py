@@ -19,8 +19,7 @@ from collect_node.platform.paths import FILE_SYSTEM_ROOT, require_valid_name, to
 def _refuse_other_case(name: str, path: str) -> None:
     stored = Path(path).name
     if stored != name and stored.lower() == name.lower():
-        problem = f"this file system takes {name!r} for the existing folder {stored!r}"
-        raise PermissionError(errno.EACCES, problem, name)
+        raise PermissionError(errno.EACCES, f"this file system takes {name!r} for the existing folder {stored!r}", name)
 
 
 if sys.platform != "win32":

@@ -100,5 +100,8 @@ def find_case_twin(path: Path) -> str | None:
 def require_no_case_twin(path: Path) -> None:
     """Raise FileExistsError if a change of `path` would change a file whose name has another case."""
     if twin := find_case_twin(path):
-        problem = f"this file system cannot tell {path.name!r} from the existing {twin!r}; choose another name"
-        raise FileExistsError(errno.EEXIST, problem, str(path))
+        raise FileExistsError(
+            errno.EEXIST,
+            f"this file system cannot tell {path.name!r} from the existing {twin!r}; choose another name",
+            str(path),
+        )

@@ -171,9 +171,11 @@ def _find_respelled_keys(texts: list[Any], converted: list[Any], target: Type) -
 
 def build_same_column_error(first: str, second: str) -> Permanent:
     """Build the error for two fields that the destination would take for one column."""
-    problem = f"the fields {first!r} and {second!r} differ only in upper and lower case"
-    remedy = "the destination cannot tell such columns apart, so rename one with the transform `fields`"
-    return Permanent(f"{problem}; {remedy}", code="column")
+    return Permanent(
+        f"the fields {first!r} and {second!r} differ only in upper and lower case; "
+        "the destination cannot tell such columns apart, so rename one with the transform `fields`",
+        code="column",
+    )
 
 
 def _keep_field(field: Field) -> Field:

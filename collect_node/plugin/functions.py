@@ -165,8 +165,10 @@ class LocalFunction:
         annotation = signature.parameters[name].annotation
         match = _ANNOTATION.search(str(getattr(annotation, "__name__", annotation)).strip("'\""))
         if match and match[1] not in ("Table", "RecordBatch"):
-            remedy = "annotate its parameter with pyarrow.Table, and convert that in the function"
-            raise InvalidFunction(f"{self._label} takes a {match[1]}; {remedy}")
+            raise InvalidFunction(
+                f"{self._label} takes a {match[1]}; "
+                "annotate its parameter with pyarrow.Table, and convert that in the function"
+            )
         if match is None:
             return "row"
         return "table" if match[1] == "Table" else "record batch"
@@ -240,8 +242,10 @@ def _iter_rows(result: Any) -> Iterator[Mapping[Any, Any]]:
         if isinstance(item, Mapping):
             yield item
         elif item is not None:
-            problem = f"returned {'a row' if is_several else 'an object'} of the class {type(item).__name__}"
-            raise InvalidFunction(f"{problem}; return a dict, a list of dicts, or None to drop the row")
+            raise InvalidFunction(
+                f"returned {'a row' if is_several else 'an object'} of the class {type(item).__name__}; "
+                "return a dict, a list of dicts, or None to drop the row"
+            )
 
 
 def _copy_row(row: Mapping[Any, Any]) -> Record:

@@ -206,7 +206,10 @@ def check_headers(headers: Mapping[str, str]) -> None:
     """
     for name, value in headers.items():
         if not (_HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
-            allowed = "names of letters, digits and -; values without line ends and control characters"
-            raise InvalidOption("headers", "contain characters that HTTP forbids", allowed=allowed)
+            raise InvalidOption(
+                "headers",
+                "contain characters that HTTP forbids",
+                allowed="names of letters, digits and -; values without line ends and control characters",
+            )
         if name.lower() == "transfer-encoding" or (name.lower() == "content-length" and value != "0"):
             raise InvalidOption("headers", f"contain {name}, which is set automatically", remedy="remove it")

@@ -122,8 +122,11 @@ def require_current_run(run: tuple[int, str], newest: Sequence[Any] | None) -> N
 def build_superseded_error(run: str, newer: str = "") -> Permanent:
     """Build the error for a run that has come too late. `newer`: the id of the run that came first, if it is known."""
     other = f"run {newer}" if newer else "a newer run"
-    problem = f"run {run} was superseded by {other}, so its unpublished records were discarded"
-    return Permanent(f"{problem}; to collect them, run the task again", code="superseded")
+    return Permanent(
+        f"run {run} was superseded by {other}, so its unpublished records were discarded; "
+        "to collect them, run the task again",
+        code="superseded",
+    )
 
 
 def encode_position(position: Position) -> str:

@@ -84,16 +84,20 @@ def find_unsupported_deletes(on_delete: OnDelete | None, usage: PluginUsage) -> 
     """Like `find_ignored_deletes`, for a sink that cannot mark rows: also report a mirror that would have to."""
     yield from find_ignored_deletes(on_delete, usage)
     if usage.changes and usage.mode == "upsert" and on_delete == "keep":
-        remedy = 'remove it, or store a history of the changes with mode = "append"'
         yield OptionProblem(
-            pointer="/on_delete", message="this sink cannot keep deleted rows in a mirror", remedy=remedy
+            pointer="/on_delete",
+            message="this sink cannot keep deleted rows in a mirror",
+            remedy='remove it, or store a history of the changes with mode = "append"',
         )
 
 
 def build_foreign_rows_error(place: str) -> Permanent:
     """Build the error for a run that would delete the rows of others. `place`: such as "table 'orders'"."""
-    problem = f"{place} has rows from elsewhere, which this task has not written and would delete"
-    return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
+    return Permanent(
+        f"{place} has rows from elsewhere, which this task has not written and would delete; "
+        "choose another table, or empty this one and retry",
+        code="table-taken",
+    )
 
 
 def check_added_values(
@@ -202,7 +206,10 @@ def _merge_field(old: Field, new: Field) -> Field:
     if wider is None and kinds <= {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}:  # see widen_for_values
         wider = types.DECIMAL if "decimal" in kinds else types.FLOAT64
     if wider is None:
-        problem = f"the field {new.name!r} is {old.type} in one shard and {new.type} in another"
-        raise Retryable(f"{problem}; name its type in the sink's `types`", code="schema-changed")
+        raise Retryable(
+            f"the field {new.name!r} is {old.type} in one shard and {new.type} in another; "
+            "name its type in the sink's `types`",
+            code="schema-changed",
+        )
     native = old.native if old.native == new.native else None
     return replace(old, type=wider, nullable=old.nullable or new.nullable, native=native)

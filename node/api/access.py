@@ -93,5 +93,8 @@ def require_scope(request: web.Request, route: Route) -> None:
 
 
 def _build_scope_error(token_tenant: str, wanted: str) -> Refused:
-    detail = f"this concerns {wanted}, but your token is for the tenant {token_tenant!r}: ask an admin of the mesh"
-    return build_refusal(403, "tenant", detail)
+    return build_refusal(
+        403,
+        "tenant",
+        f"this concerns {wanted}, but your token is for the tenant {token_tenant!r}: ask an admin of the mesh",
+    )

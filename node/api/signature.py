@@ -185,8 +185,9 @@ def _parse_boolean(param: Param, text: str) -> bool:
 
 def _parse_integer(param: Param, text: str, allowed: range) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 20 and int(text) in allowed):
-        message = f"must be a whole number from {allowed[0]} to {allowed[-1]}"
-        raise build_parameter_error(param.name, message, value=text[:64])
+        raise build_parameter_error(
+            param.name, f"must be a whole number from {allowed[0]} to {allowed[-1]}", value=text[:64]
+        )
     return int(text)
 
 

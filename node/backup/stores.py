@@ -82,5 +82,7 @@ class _BackupBucket(Bucket):
             raise
         except (BaseError, OSError, ValueError) as error:
             message = re.search(r"<Message>([^<]+)", str(error))
-            remedy = "check the name of the bucket, AWS_ENDPOINT_URL, AWS_REGION and the access key"
-            raise OSError(f"{message[1] if message else str(error).splitlines()[0]}; {remedy}") from None
+            raise OSError(
+                f"{message[1] if message else str(error).splitlines()[0]}; "
+                "check the name of the bucket, AWS_ENDPOINT_URL, AWS_REGION and the access key"
+            ) from None

@@ -133,11 +133,11 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
     except ProblemError as error:
         raise CommandError(format_problem(error.problem), choose_refusal_code(error.problem)) from None
     except Unreachable as error:
-        remedy = "is a node running? start one with `collect-node`, or name one with --url"
-        raise CommandError(f"{error}\n  {remedy}", UNREACHABLE) from None
+        raise CommandError(
+            f"{error}\n  is a node running? start one with `collect-node`, or name one with --url", UNREACHABLE
+        ) from None
     except UnicodeEncodeError as error:
-        text = f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8"
-        raise UsageError(text) from None
+        raise UsageError(f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8") from None
 
 
 def parse_duration_flag(flag: str, text: str) -> float:

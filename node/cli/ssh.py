@@ -185,5 +185,6 @@ def _fetch_host_key(ssh: SshTunnel, algorithm: str) -> "SSHKey | None":
     except asyncssh.KeyExchangeFailed:
         return None
     except (asyncssh.Error, OSError) as error:
-        remedy = f"if only the nodes can reach it, give its public key with {_HOST_KEY}"
-        raise CommandError(f"{explain_ssh_error(ssh, error)}; {remedy}") from None
+        raise CommandError(
+            f"{explain_ssh_error(ssh, error)}; if only the nodes can reach it, give its public key with {_HOST_KEY}"
+        ) from None

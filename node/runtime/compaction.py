@@ -356,5 +356,9 @@ def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:
 
 def build_damage_error(path: Path, batch: str) -> Refused:
     """Build the error for a request for a batch whose row is damaged."""
-    remedy = f"`collect cluster verify --repair` takes the batch from another node, or {REMEDY}"
-    return build_refusal(500, "damaged", f"{path} is damaged at {batch}; {remedy}")
+    return build_refusal(
+        500,
+        "damaged",
+        f"{path} is damaged at {batch}; "
+        f"`collect cluster verify --repair` takes the batch from another node, or {REMEDY}",
+    )

@@ -94,8 +94,10 @@ class CoreDriver:
             self._promises = LeaseFile(data / "leases.log", self.core.leases.load_record)
             self.compactor.start()
         except Undecryptable as error:
-            remedy = "put the file data.keys of this node back, or use a new data directory"
-            raise UnreadableStorage(f"the state in {data} cannot be read: {error}; {remedy}") from None
+            raise UnreadableStorage(
+                f"the state in {data} cannot be read: {error}; "
+                "put the file data.keys of this node back, or use a new data directory"
+            ) from None
         except (BadSnapshot, CorruptData) as error:
             raise UnreadableStorage(f"{data / 'archive.sqlite'} is damaged ({error}); {REMEDY}") from None
         for gap in self.list_log_gaps():

@@ -423,8 +423,12 @@ class NodeHealth:
     def require_disk_room(self) -> None:
         """Raise Refused 507 while the disk has no room."""
         if (obstacle := self.explain_disk_problem()) is not None:
-            detail = f"node {self._config.node.name} takes nothing new: {obstacle}"
-            raise build_refusal(507, "disk-full", f"{detail}; free some space, or ask another node", retry_after=5.0)
+            raise build_refusal(
+                507,
+                "disk-full",
+                f"node {self._config.node.name} takes nothing new: {obstacle}; free some space, or ask another node",
+                retry_after=5.0,
+            )
 
 
 @functools.lru_cache(maxsize=1)

@@ -65,8 +65,9 @@ class Locks:
         result = await self._require_majority("read", tenant, name, EMPTY_TOKEN)
         if result.grant is None or result.grant[0] != token:
             now = f"{result.note or 'another'} holds it under token {result.grant[0]}" if result.grant else "it is free"
-            detail = f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
-            raise build_refusal(409, "lock-lost", detail)
+            raise build_refusal(
+                409, "lock-lost", f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
+            )
         return result.grant, result.note
 
     async def _require_majority(self, kind: str, tenant: str, name: str, token: LeaseToken) -> LeaseResult:

@@ -188,8 +188,12 @@ class MeshSettings:
         """Return the revision that `update` would make. Raises Refused 412, 422."""
         self.refresh()
         if if_revision not in (None, self.revision):
-            detail = f"the settings are at revision {self.revision}, not at {if_revision}"
-            raise build_refusal(412, "revision", f"{detail}; read them again and repeat the change")
+            raise build_refusal(
+                412,
+                "revision",
+                f"the settings are at revision {self.revision}, not at {if_revision}; "
+                "read them again and repeat the change",
+            )
         texts = {key: _encode(value) for key, value in changes.items()}
         problems = self.validate_changes({key: msgspec.json.decode(text) for key, text in texts.items()})
         revision = self._revisions.draft_revision(texts, node=self._me, who=who, now=time.time(), lasts=lasts)

@@ -113,8 +113,9 @@ def _check_name(
     ],
 ) -> str:
     if not PROGRAM.fullmatch(name):
-        allowed = "1 to 64 letters, digits, _ and -"
-        raise build_parameter_error("name", "is not a valid name for a connector", value=name[:64], allowed=allowed)
+        raise build_parameter_error(
+            "name", "is not a valid name for a connector", value=name[:64], allowed="1 to 64 letters, digits, _ and -"
+        )
     return name
 
 
@@ -194,11 +195,12 @@ class ConnectorService(Service):
         allowing = [node for node in self._list_live_nodes() if answers.get(node) == []]
         if not allowing:
             refused = min(filter(None, answers.values()), key=len, default=list(release.packages))
-            detail = (
+            raise build_refusal(
+                409,
+                "not-allowed",
                 f"no live node allows the package {refused[0]}; add {msgspec.json.encode(refused).decode()} to "
-                "`packages` in [exec] of node.toml on the nodes that may run it, and restart them"
+                "`packages` in [exec] of node.toml on the nodes that may run it, and restart them",
             )
-            raise build_refusal(409, "not-allowed", detail)
         reasons = []
         for node in allowing[:MAX_RESOLVERS]:
             try:

@@ -194,8 +194,12 @@ class DoctorService(Service):
         try:
             return await self.host.rpc.call_node(node, ExamineNode(), timeout=2 * PROBE_TIMEOUT)
         except (NoAnswer, Refused, OSError) as error:
-            what = f"{name} was not examined: {error}"
-            return Diagnosis(check="nodes", state="warning", what=what, remedy="look at its log and its version")
+            return Diagnosis(
+                check="nodes",
+                state="warning",
+                what=f"{name} was not examined: {error}",
+                remedy="look at its log and its version",
+            )
 
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:

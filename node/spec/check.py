@@ -205,15 +205,26 @@ class SpecChecker:
         if self._assigned:
             spec.tenant = UPSTREAM
         elif UPSTREAM in (spec.tenant, self._token_tenant):
-            message = "is reserved for the tasks that a site gets from its main mesh"
-            problems.add("/tenant", message, value=UPSTREAM, remedy="choose another tenant")
+            problems.add(
+                "/tenant",
+                "is reserved for the tasks that a site gets from its main mesh",
+                value=UPSTREAM,
+                remedy="choose another tenant",
+            )
         elif any(table.get("plugin") == BUFFER_SINK for table in spec.sink):
-            message = "is only for the tasks that a site gets from its main mesh"
-            problems.add("/sink", message, remedy="submit the task there, with `sites`")
+            problems.add(
+                "/sink",
+                "is only for the tasks that a site gets from its main mesh",
+                remedy="submit the task there, with `sites`",
+            )
         if self._token_tenant is not None:
             if spec.tenant not in (DEFAULT, self._token_tenant):
-                message = f"your token is for the tenant {self._token_tenant!r}"
-                problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
+                problems.add(
+                    "/tenant",
+                    f"your token is for the tenant {self._token_tenant!r}",
+                    value=spec.tenant,
+                    remedy="leave out tenant",
+                )
             spec.tenant = self._token_tenant
         spec.isolated = self._is_tenant_isolated(spec.tenant)
 
@@ -485,8 +496,11 @@ def _check_nesting_depth(task: Any, problems: SpecProblems) -> None:
         if not level:
             return
     for key in dict.fromkeys(key for key, value in level if type(value) in (dict, list)):
-        message = f"is nested more than {MAX_DEPTH} levels deep"
-        problems.add(f"/{escape_pointer(key)}", message, remedy="use fewer tables and lists within each other")
+        problems.add(
+            f"/{escape_pointer(key)}",
+            f"is nested more than {MAX_DEPTH} levels deep",
+            remedy="use fewer tables and lists within each other",
+        )
 
 
 def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:

@@ -117,8 +117,11 @@ def _check_granted_credentials(connection: Connection) -> None:
     """Check a connection that takes a role or a command from node.toml."""
     spec = connection.spec
     if not connection.info.granted:
-        remedy = "ask one of them to add the connection with --tenant"
-        raise InvalidOption("credentials", "can be set only by an admin of the whole mesh", remedy=remedy)
+        raise InvalidOption(
+            "credentials",
+            "can be set only by an admin of the whole mesh",
+            remedy="ask one of them to add the connection with --tenant",
+        )
     if addresses.get_scheme(spec.url) in addresses.DATABASE_FILES:
         raise InvalidOption("credentials", "have no effect on a database that is a file", remedy="remove them")
     store = spec.options.get(get_store_option(spec.url), {})
@@ -250,8 +253,11 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         problem = error.problems[0]
         option = problem.pointer.split("/")[1] if problem.pointer else "url"
         if option not in (*table, "url", "path", "password"):
-            advice = f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System"
-            raise InvalidOption("url", f"cannot be tested without the option {option}", remedy=advice) from None
+            raise InvalidOption(
+                "url",
+                f"cannot be tested without the option {option}",
+                remedy=f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System",
+            ) from None
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
@@ -511,8 +517,9 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
         rest = _strip_base(given, before) or _strip_base(given, base) or given
         path = rest if get_store_option(base) else re.split(r"[?#]", rest)[0]
         if addresses.get_scheme(rest) or rest.startswith("//") or has_parent_segment(path):
-            remedy = f"give a path relative to {base}"
-            raise InvalidOption(option, f"lies outside the connection {info.name!r}", remedy=remedy)
+            raise InvalidOption(
+                option, f"lies outside the connection {info.name!r}", remedy=f"give a path relative to {base}"
+            )
         return request | {option: join_address(base, rest)}
 
     return _change_requests(table, move_address)

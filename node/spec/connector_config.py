@@ -139,8 +139,11 @@ class _ConfigChecker:
         is_top = pointer.count("/config") == 1 and pointer.endswith("/config")
         for name in list_required(schema):
             if name not in table:
-                remedy = f"add it; `collect connectors show {self._program}` lists the options"
-                yield ProblemItem(pointer=f"{pointer}/{escape_pointer(name)}", message="is missing", remedy=remedy)
+                yield ProblemItem(
+                    pointer=f"{pointer}/{escape_pointer(name)}",
+                    message="is missing",
+                    remedy=f"add it; `collect connectors show {self._program}` lists the options",
+                )
         for name, value in table.items():
             field_pointer = f"{pointer}/{escape_pointer(name)}"
             if name in known:

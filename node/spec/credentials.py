@@ -55,8 +55,11 @@ def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProbl
     for option in ("url", "path"):
         for name in list_url_credentials(table.get(option)):
             store = Phrase("new-secret", "run `collect secrets set NAME`")
-            remedy = f'{store}, and move it to params = {{{name} = {{secret = "NAME"}}}}'
-            problems.add(f"{pointer}/{option}", f"has the credential {name} in clear text", remedy=remedy)
+            problems.add(
+                f"{pointer}/{option}",
+                f"has the credential {name} in clear text",
+                remedy=f'{store}, and move it to params = {{{name} = {{secret = "NAME"}}}}',
+            )
     parents = table.get("parent")
     for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):
         if isinstance(parent, dict):
@@ -83,8 +86,11 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
         for name, value in parse_qsl(str(url).partition("?")[2].partition("#")[0]):
             is_word = name.lower() == "key" and len(value) < MIN_KEY_LENGTH
             if is_credential(name, in_request=True) and not is_word:
-                remedy = 'remove it, and send it as headers = {Authorization = {secret = "NAME"}}, or use login'
-                problems.add(f"{pointer}/urls/{index}", f"has the credential {name[:64]} in clear text", remedy=remedy)
+                problems.add(
+                    f"{pointer}/urls/{index}",
+                    f"has the credential {name[:64]} in clear text",
+                    remedy='remove it, and send it as headers = {Authorization = {secret = "NAME"}}, or use login',
+                )
 
 
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:

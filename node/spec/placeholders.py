@@ -28,8 +28,11 @@ def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointe
     `filled`: the options in which the plugin itself replaces `{name}`, and checks these names.
     """
     for option, placeholder in _iter_placeholders(table, filled):
-        message = f"has the placeholder {placeholder[:64]}, which is not filled in"
-        problems.add(f"{pointer}/{escape_pointer(option)}", message, remedy=_REMEDY)
+        problems.add(
+            f"{pointer}/{escape_pointer(option)}",
+            f"has the placeholder {placeholder[:64]}, which is not filled in",
+            remedy=_REMEDY,
+        )
 
 
 def has_placeholders(table: Mapping[str, Any]) -> bool:

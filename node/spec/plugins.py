@@ -153,8 +153,12 @@ class PluginChecker:
         if plugin is None or not issubclass(plugin, Source):
             return None
         if usage.mode not in plugin.modes and not problems.has_error_at("/mode"):
-            message = f"the source {table['plugin']!r} cannot collect in this mode"
-            problems.add("/mode", message, value=usage.mode, allowed=sorted(plugin.modes))
+            problems.add(
+                "/mode",
+                f"the source {table['plugin']!r} cannot collect in this mode",
+                value=usage.mode,
+                allowed=sorted(plugin.modes),
+            )
         return plugin
 
     def check_sink(
@@ -210,13 +214,21 @@ class PluginChecker:
             return self.registry.get(role, name)
         except UnknownPlugin as error:
             if error.reason is None and name.lower() in _SQL_SYSTEMS and "sql" in error.known:
-                remedy = 'use plugin = "sql"; its `url` names the database system'
-                problems.add(f"{pointer}/plugin", f"unknown {role} {name!r}", value=name, remedy=remedy)
+                problems.add(
+                    f"{pointer}/plugin",
+                    f"unknown {role} {name!r}",
+                    value=name,
+                    remedy='use plugin = "sql"; its `url` names the database system',
+                )
             elif error.reason is None:
                 problems.add_unknown_word(f"{pointer}/plugin", role, name, error.known)
             else:
-                remedy = "correct or reinstall the plugin, then restart the node"
-                problems.add(f"{pointer}/plugin", str(error), value=name, remedy=remedy)
+                problems.add(
+                    f"{pointer}/plugin",
+                    str(error),
+                    value=name,
+                    remedy="correct or reinstall the plugin, then restart the node",
+                )
             return None
 
     def _check_secrets(
@@ -430,8 +442,12 @@ def _check_sink_keys(
     if mode is None:
         mode = "upsert" if key and "upsert" in modes else "append"
     if mode in SINK_MODES and mode not in modes:
-        message = f"the sink {table['plugin']!r} cannot write in this mode"
-        problems.add(f"{pointer}/mode", message, value=mode, allowed=sorted(modes))
+        problems.add(
+            f"{pointer}/mode",
+            f"the sink {table['plugin']!r} cannot write in this mode",
+            value=mode,
+            allowed=sorted(modes),
+        )
     elif not isinstance(mode, str) or mode not in modes:
         problems.add_unknown_word(f"{pointer}/mode", "mode", str(mode), modes)
     elif key and "upsert" not in modes:

@@ -168,8 +168,11 @@ def _check_unnamed_stream(
 
 def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: SpecProblems) -> None:
     if (rule.cursor or rule.mode == "incremental") and spec.mode != "incremental":
-        remedy = 'set mode = "incremental" for the task; streams without a cursor are still copied in full'
-        problems.add(f"{pointer}/{'cursor' if rule.cursor else 'mode'}", "needs an incremental task", remedy=remedy)
+        problems.add(
+            f"{pointer}/{'cursor' if rule.cursor else 'mode'}",
+            "needs an incremental task",
+            remedy='set mode = "incremental" for the task; streams without a cursor are still copied in full',
+        )
     elif rule.cursor and rule.mode in ("full", "replace"):
         problems.add(f"{pointer}/cursor", f'has no effect with mode = "{rule.mode}"', remedy="remove one of them")
 

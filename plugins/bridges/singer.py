@@ -214,8 +214,10 @@ class TargetSink(ProgramSink[TargetOptions]):
     async def write(self, batch: Batch) -> None:
         stream = self.options.stream or batch.stream or "records"
         if self.context.scope and not (self.options.stream or re.fullmatch(r"\w[\w .$-]*", stream)):
-            reason = f"a target may take the stream name {stream!r} for a path or for SQL"
-            raise Permanent(f"{reason}; set the sink's option stream", code="options")
+            raise Permanent(
+                f"a target may take the stream name {stream!r} for a path or for SQL; set the sink's option stream",
+                code="options",
+            )
         for record in batch.records:
             if missing := [name for name in self.shard.key if record.get(name) is None]:
                 raise RecordError(record, f"no value in the key field {missing[0]!r}", code="key")

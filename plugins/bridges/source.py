@@ -282,8 +282,9 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
         return list(self._selected)
 
     def build_shared_state_error(self, reason: str) -> Permanent:
-        message = f"{self.options.program} {reason}, so it cannot run once for each stream; {COMBINE_REMEDY}"
-        return Permanent(message, code="options")
+        return Permanent(
+            f"{self.options.program} {reason}, so it cannot run once for each stream; {COMBINE_REMEDY}", code="options"
+        )
 
     async def describe_stream(self, name: str) -> Stream:
         if name:

@@ -542,8 +542,13 @@ class LogFollower:
         if not (cause := self._task.explain_unmasking(label, renames)):
             return False
         refresh = self._source.context.refresh.narrow(name)
-        remedy = f"correct its transforms in [streams], or {refresh} to copy it with the present ones"
-        await self._stop_table(name, "stopped", f"{cause}, so hidden values may be exposed; {remedy}", _UNMASKED)
+        await self._stop_table(
+            name,
+            "stopped",
+            f"{cause}, so hidden values may be exposed; "
+            f"correct its transforms in [streams], or {refresh} to copy it with the present ones",
+            _UNMASKED,
+        )
         state.waits = True
         return True
 

@@ -96,8 +96,11 @@ async def require_nanosecond_range(db: Connection, table: Table, name: str, reme
     """Raise Permanent if a column has a time that the server would change when it casts it to nanoseconds."""
     seconds = f"toUnixTimestamp64Milli(toDateTime64({quote_name(name)}, 3, 'UTC')) / 1000"
     if await db.count_rows(f"{quote_name(table.name)} WHERE abs({seconds}) >= {2**63 // 10**9}"):
-        problem = "needs nanoseconds, but has a time outside the years 1677 to 2262 that they can hold"
-        raise Permanent(f"column {name!r} {problem}; {remedy}", code="value")
+        raise Permanent(
+            f"column {name!r} needs nanoseconds, but has a time outside the years 1677 to 2262 that they can hold; "
+            f"{remedy}",
+            code="value",
+        )
 
 
 def _to_count(rows: int | str | None) -> int | None:

@@ -215,7 +215,9 @@ def _cast_column(values: "pa.ChunkedArray", table: Table, field: types.Field) ->
         values = values.cast(wanted)
         values.validate(full=True)
     except pa.ArrowInvalid as error:
-        remedy = f"read a view that converts it, for example with hex({quote_name(field.name)})"
-        reason = f"column {field.name!r} of {table.name!r} has a value that is not valid {field.type} ({error})"
-        raise Permanent(f"{reason}; {remedy}", code="value") from None
+        raise Permanent(
+            f"column {field.name!r} of {table.name!r} has a value that is not valid {field.type} ({error}); "
+            f"read a view that converts it, for example with hex({quote_name(field.name)})",
+            code="value",
+        ) from None
     return values

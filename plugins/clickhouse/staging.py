@@ -198,8 +198,11 @@ class TableStager:
             reason = f"the sink cannot fill a column of type {native}"
         else:
             return native
-        remedy = "drop or rename the field with the transform `fields`"
-        raise Permanent(f"the field {column.name!r} cannot be stored: {reason}; {remedy}", code="column")
+        raise Permanent(
+            f"the field {column.name!r} cannot be stored: {reason}; "
+            "drop or rename the field with the transform `fields`",
+            code="column",
+        )
 
 
 def _find_outliers(values: "pa.ChunkedArray", column: Field, first: str, last: str) -> list[int]:

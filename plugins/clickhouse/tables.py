@@ -118,16 +118,21 @@ def _require_types(stored: Table, fields: Sequence[Field], noun: str) -> None:
     columns = stored.schema.index_fields()
     for field in fields:
         if types.widen_type(column := columns[field.name].type, field.type) != column:
-            reason = f"the field {field.name!r} is {field.type}, but another {noun} has created its column as {column}"
-            remedy = "change the column, or name a type in the sink's `types` and load the table again"
-            raise Permanent(f"{reason}; {remedy}", code="schema-changed")
+            raise Permanent(
+                f"the field {field.name!r} is {field.type}, but another {noun} has created its column as {column}; "
+                "change the column, or name a type in the sink's `types` and load the table again",
+                code="schema-changed",
+            )
 
 
 def refuse_user_table(name: str, stored: Table | None) -> None:
     """Raise Permanent if an upsert would have to put its view in the place of a table that the user has created."""
     if stored is not None and stored.name == name and not stored.is_made:
-        problem = f"table {name!r} was not created by an upsert, which needs a view in its place"
-        raise Permanent(f"{problem}; choose another table, drop it, or load it without a key", code="table-taken")
+        raise Permanent(
+            f"table {name!r} was not created by an upsert, which needs a view in its place; "
+            "choose another table, drop it, or load it without a key",
+            code="table-taken",
+        )
 
 
 @dataclasses.dataclass
@@ -176,8 +181,11 @@ class TablePreparer:
             await self._refuse_twin(write.name)
             await owners.commit_state(replace(owner, identity=shared))
         if stored is not None and (owner.identity != shared or stored.partitioned_by != self.context.scope.column):
-            reason = f"table {stored.name!r} was not created by the {self.context.scope.noun}s of this task"
-            raise Permanent(f"{reason}; choose another table, or drop it", code="table-taken")
+            raise Permanent(
+                f"table {stored.name!r} was not created by the {self.context.scope.noun}s of this task; "
+                "choose another table, or drop it",
+                code="table-taken",
+            )
         if stored is not None:
             self._check_structure(write, stored)
 

@@ -64,12 +64,17 @@ def issue_role_keys(
 ) -> tuple[AwsKeys, Issued]:
     """Fetch the keys of a role, or of `HOST_ROLE`. Raises CollectError."""
     if importlib.util.find_spec("botocore") is None:
-        remedy = "run pip install '.[s3]' in the clone of collect-node"
-        raise Permanent(f"{label}: a role needs the package botocore; {remedy}", code="role")
+        raise Permanent(
+            f"{label}: a role needs the package botocore; run pip install '.[s3]' in the clone of collect-node",
+            code="role",
+        )
     output = _ask_botocore(label, environment, *(() if role == HOST_ROLE else (role, external_id, session_name)))
     if not output.access_key_id:  # also if the metadata service was slow
-        remedy = "give it an instance profile, a task role or a service account, or set AWS_PROFILE for the node"
-        raise Retryable(f"{label}: this host has no AWS identity; {remedy}", code="role")
+        raise Retryable(
+            f"{label}: this host has no AWS identity; "
+            "give it an instance profile, a task role or a service account, or set AWS_PROFILE for the node",
+            code="role",
+        )
     return output.issue_keys()
 
 

@@ -38,8 +38,11 @@ class SecretCommand(NamedTuple):
                 **build_child_options(is_detached=True),
             )
         except OSError as error:
-            problem = f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path"
-            raise Permanent(f"{self.label}: {problem}", code="secret-command") from None
+            raise Permanent(
+                f"{self.label}: "
+                f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path",
+                code="secret-command",
+            ) from None
         with process:
             try:
                 output, _ = process.communicate(timeout=COMMAND_TIMEOUT)
@@ -58,5 +61,7 @@ class SecretCommand(NamedTuple):
         return password, Issued((password,))
 
     def build_error(self, problem: str) -> Retryable:
-        remedy = "its output is never shown, so run it yourself as the same user"
-        return Retryable(f"{self.label}: the command {problem}; {remedy}", code="secret-command")
+        return Retryable(
+            f"{self.label}: the command {problem}; its output is never shown, so run it yourself as the same user",
+            code="secret-command",
+        )

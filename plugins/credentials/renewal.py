@@ -98,8 +98,10 @@ class Renewable(Generic[ValueT]):
             value, issued = self._issue()
             self._update_masks(issued.secrets)
             if issued.expires_at <= self._clock():
-                problem = "the new credentials have already expired; check the clock of this host"
-                raise Retryable(f"{self._label}: {problem}", code="expired")
+                raise Retryable(
+                    f"{self._label}: the new credentials have already expired; check the clock of this host",
+                    code="expired",
+                )
         except CollectError:
             if not self._clock() + 2 * RETRY_DELAY < self._expires_at < math.inf:
                 raise

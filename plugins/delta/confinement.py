@@ -41,8 +41,11 @@ class LogGuard:
         self._checked: set[str] = set()
 
     def _refuse(self, kind: str, path: str) -> Permanent:
-        reason = f"the table has a {kind} outside of its folder: {path.partition('?')[0][:200]}"
-        return Permanent(f"{self._label}: {reason}; use a copy of the table that has all its files", code="table")
+        return Permanent(
+            f"{self._label}: the table has a {kind} outside of its folder: {path.partition('?')[0][:200]}; "
+            "use a copy of the table that has all its files",
+            code="table",
+        )
 
     def check_links(self, folder: Path) -> None:
         """Raise Permanent if the log in this local folder has a symbolic link."""

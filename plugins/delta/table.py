@@ -134,8 +134,11 @@ class DeltaLakeTable(LakeTable[Any]):
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
             table.uri = context.roots.resolve(path).as_uri()
         if misread := re.search(r"%[0-9A-Fa-f]{2}|\\", unquote(table.uri)):  # it would open another folder
-            reason = f"the package deltalake cannot open a folder whose path contains {misread[0]}"
-            raise Permanent(f"{path}: {reason}; choose another name", code="path")
+            raise Permanent(
+                f"{path}: the package deltalake cannot open a folder whose path contains {misread[0]}; "
+                "choose another name",
+                code="path",
+            )
         table.guard = LogGuard(table.store, path, table.uri)
         return table
 
@@ -214,8 +217,11 @@ class DeltaLakeTable(LakeTable[Any]):
             except ValueError:
                 unknown.insert(0, f"the column {name} of the type {to_text(field['type']):.200}")
         if unknown:
-            reason = f"the Delta table has {unknown[0]}, which is not supported"
-            raise Permanent(f"{self.options.path}: {reason}; copy it into a table without that", code="table")
+            raise Permanent(
+                f"{self.options.path}: the Delta table has {unknown[0]}, which is not supported; "
+                "copy it into a table without that",
+                code="table",
+            )
 
     def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
         from collect_node.plugin.arrow import list_json_values
@@ -244,8 +250,12 @@ class DeltaLakeTable(LakeTable[Any]):
         """Return the name of a file within the folder. A path in the log is a URI, which may be absolute."""
         name = unquote(path).removeprefix(f"{unquote(self.uri).rstrip('/')}/")
         if name.startswith(("/", "file:")) or is_url(name) or ".." in name.split("/"):
-            reason = f"the table has a file outside of its folder, as a shallow clone does: {urlsplit(name).path}"
-            raise Permanent(f"{self.options.path}: {reason}; use the original table", code="table")
+            raise Permanent(
+                f"{self.options.path}: "
+                f"the table has a file outside of its folder, as a shallow clone does: {urlsplit(name).path}; "
+                "use the original table",
+                code="table",
+            )
         return name
 
     def read_file(
@@ -291,9 +301,11 @@ class DeltaLakeTable(LakeTable[Any]):
                     rows = rows.append_column(column, values if mode == "none" else rename_parts(values, kind, mode))
                 yield rows
         except MissingFieldIds:
-            reason = f"the table maps its columns by id, but its file {name} has no field ids"
-            remedy = "rewrite it with the engine that made it"
-            raise Permanent(f"{self.options.path}: {reason}; {remedy}", code="table") from None
+            raise Permanent(
+                f"{self.options.path}: the table maps its columns by id, but its file {name} has no field ids; "
+                "rewrite it with the engine that made it",
+                code="table",
+            ) from None
 
     def _read_mask(self, log: _Log, name: str) -> "pa.Array":
         """Return for each row of a file whether it is still part of the table."""
@@ -310,8 +322,11 @@ class DeltaLakeTable(LakeTable[Any]):
         now = int(self.context.clock() * 1000)
         log = base.handle if base else None
         if log and change.removed and not change.is_compaction and _get_settings(log).get("delta.appendOnly") == "true":
-            reason = "rows would change, but the table has delta.appendOnly; unset it, or use another mode"
-            raise Permanent(f"{self.options.path}: {reason}", code="sink-unwritable")
+            raise Permanent(
+                f"{self.options.path}: "
+                "rows would change, but the table has delta.appendOnly; unset it, or use another mode",
+                code="sink-unwritable",
+            )
         operation = "OPTIMIZE" if change.is_compaction else "WRITE"
         info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
         actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
@@ -356,8 +371,11 @@ class DeltaLakeTable(LakeTable[Any]):
         names = {field.name.lower() for field in change.schema.fields}
         for text in (text for text in change.partition if split_time_unit(text)[1]):
             if (name := _name_partition_column(text)).lower() in names:
-                reason = f"{text!r} needs the column {name}, which the records have too"
-                raise Permanent(f"partition: {reason}; rename that field, or partition by it", code="partition")
+                raise Permanent(
+                    f"partition: {text!r} needs the column {name}, which the records have too; "
+                    "rename that field, or partition by it",
+                    code="partition",
+                )
             fields.append({**_format_field(Field(name, types.TEXT)), "metadata": {DERIVED: text}})
         known = log and log.table.metadata()
         metadata = {

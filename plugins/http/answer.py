@@ -78,8 +78,9 @@ def check_selector(field: str, path: Any) -> None:
     try:
         Selector(path if isinstance(path, str) else "")
     except ValueError as error:
-        allowed = 'keys joined by dots, JMESPath, "header:NAME" or "link:next"'
-        raise InvalidOption(field, f"is not a path: {error}", allowed=allowed) from None
+        raise InvalidOption(
+            field, f"is not a path: {error}", allowed='keys joined by dots, JMESPath, "header:NAME" or "link:next"'
+        ) from None
 
 
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:

@@ -252,8 +252,9 @@ def resolve_redirect(url: URL, location: str) -> URL:
         if target.scheme in ("http", "https"):
             normalize_host(target.raw_host or "")
     except ValueError:
-        problem = f"{url.host} redirects to an address without a valid host; set the final address in the task"
-        raise Permanent(problem, code="url") from None
+        raise Permanent(
+            f"{url.host} redirects to an address without a valid host; set the final address in the task", code="url"
+        ) from None
     return target
 
 

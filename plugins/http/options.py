@@ -242,8 +242,11 @@ class HttpOptions(Endpoint, kw_only=True):
 
 
 def report_ignored_placeholder(field: str, name: str, reason: str) -> OptionProblem:
-    message = f"{{{name}}} has no effect here: {reason}"
-    return OptionProblem(pointer=f"/{field}", message=message, remedy="remove it, or write a fixed value")
+    return OptionProblem(
+        pointer=f"/{field}",
+        message=f"{{{name}}} has no effect here: {reason}",
+        remedy="remove it, or write a fixed value",
+    )
 
 
 def find_ignored_formats(field: str, template: Any) -> Iterator[OptionProblem]:

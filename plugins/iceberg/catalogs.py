@@ -121,8 +121,11 @@ class FolderCatalog(Catalog):
         return True
 
     def _build_catalog_error(self) -> Permanent:
-        problem = f"{self.label}: the table is registered in a catalog, which alone knows its current version"
-        return Permanent(f"{problem}; name the catalog in the option `catalog`", code="catalog")
+        return Permanent(
+            f"{self.label}: the table is registered in a catalog, which alone knows its current version; "
+            "name the catalog in the option `catalog`",
+            code="catalog",
+        )
 
 
 def index_versions(names: Sequence[str]) -> dict[int, str]:

@@ -27,8 +27,11 @@ class TableFiles(FileIO):
         """Return the name of a file in the store. Raises Permanent if it is elsewhere."""
         name = normalize_location(url).removeprefix(f"{self.location}/")
         if name == normalize_location(url) or ".." in name.split("/"):
-            problem = f"the table has the file {url}, which is not in {self.location}"
-            raise Permanent(f"{problem}; set path to the folder that holds all files of the table", code="path")
+            raise Permanent(
+                f"the table has the file {url}, which is not in {self.location}; "
+                "set path to the folder that holds all files of the table",
+                code="path",
+            )
         return name
 
     def new_input(self, location: str) -> "TableFile":

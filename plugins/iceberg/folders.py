@@ -66,5 +66,8 @@ class FolderReader(FolderCatalog):
         return [*numbers.values()].count(highest) == 1 and len(tables) == 1
 
     def _warn_of_guess(self, name: str) -> None:
-        problem = f"the newest metadata file was read, {name}, but only the catalog of the table knows if it is current"
-        self._warn(f"{self.label}: {problem}; {_REMEDY}")
+        self._warn(
+            f"{self.label}: "
+            f"the newest metadata file was read, {name}, but only the catalog of the table knows if it is current; "
+            f"{_REMEDY}"
+        )

@@ -36,8 +36,11 @@ class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
         if self.catalog and split_metadata_file(self.path)[1]:
             raise InvalidOption("path", "names a metadata file", remedy="name its table's folder, or remove catalog")
         if self.catalog and self.catalog.vended_credentials and STREAM_PLACEHOLDER in self.path:
-            problem = "cannot have {stream} with catalog.vended_credentials, whose keys cannot list the tables"
-            raise InvalidOption("path", problem, remedy="name one table")
+            raise InvalidOption(
+                "path",
+                "cannot have {stream} with catalog.vended_credentials, whose keys cannot list the tables",
+                remedy="name one table",
+            )
 
 
 class IcebergSinkOptions(_CatalogOptions, LakeSinkOptions, kw_only=True):

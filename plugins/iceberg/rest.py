@@ -101,14 +101,19 @@ class RestSession:
         catalog = self._options.url
         allowed = context.aws_catalogs
         if allowed is not None and catalog.rstrip("/") not in [entry.rstrip("/") for entry in allowed]:
-            remedy = "it needs --credentials NAME, and this URL in catalogs of [credentials.NAME] in node.toml"
-            raise Permanent(f"the connection may not sign requests to {catalog}; {remedy}", code="permission")
+            raise Permanent(
+                f"the connection may not sign requests to {catalog}; "
+                "it needs --credentials NAME, and this URL in catalogs of [credentials.NAME] in node.toml",
+                code="permission",
+            )
         bucket = context.options.s3 or S3()
         keys = context.aws_keys.read() if context.aws_keys and not bucket.access_key else bucket.fixed_keys
         if not keys.access_key:
             options = Phrase("s3-keys", "access_key and secret_key in the table s3")
-            remedy = f"set {options}, or use a connection that has a role"
-            raise Permanent(f"{self.label} needs AWS keys for catalog.sigv4; {remedy}", code="access")
+            raise Permanent(
+                f"{self.label} needs AWS keys for catalog.sigv4; set {options}, or use a connection that has a role",
+                code="access",
+            )
         amazon = _AMAZON_HOST.fullmatch(URL(catalog).host or "")
         scope = self._options.sigv4, amazon[1] if amazon else bucket.region
         return sign_request(keys, scope, method=method, url=url, body=body)

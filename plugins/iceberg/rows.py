@@ -47,8 +47,11 @@ class RowReader:
     def _read_fields(self, data: DataFile, fields: Sequence[iceberg.NestedField]) -> Iterator[pa.Table]:
         mapping = list(self._metadata.name_mapping() or ())
         if data.file_format != "PARQUET":
-            problem = f"{data.file_path} has the format {data.file_format.name}, which is not supported"
-            raise Permanent(f"{problem}; rewrite the table with Parquet files", code="table")
+            raise Permanent(
+                f"{data.file_path} has the format {data.file_format.name}, which is not supported; "
+                "rewrite the table with Parquet files",
+                code="table",
+            )
         with self._files.store.open_file(self._files.to_name(data.file_path)) as stream, open_part(stream) as file:
             matched = _match_fields(file.schema_arrow, fields, mapping)
             missing = [field for field in fields if field not in matched.values()]
@@ -98,8 +101,11 @@ class RowReader:
                 inner = column
                 while inner.field_id != field_id:
                     if not isinstance(inner.field_type, iceberg.StructType):
-                        problem = f"an equality delete names a part of the list or map {inner.name}"
-                        raise Permanent(f"{problem}, which is not supported; compact the table", code="table")
+                        raise Permanent(
+                            f"an equality delete names a part of the list or map {inner.name}, "
+                            "which is not supported; compact the table",
+                            code="table",
+                        )
                     [inner] = inner.field_type.fields
                     path.append(inner.name)
                 return column.model_copy(update={"required": False}), path

@@ -146,8 +146,11 @@ def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequenc
         transform = transforms.parse_transform(unit or "identity")
         if column is None or not transform.can_transform(column.field_type):
             reason = f"the column has the type {column.field_type}" if column else "there is no such column"
-            remedy = "change the sink's `partition`, or give the column another type in its `types`"
-            raise Permanent(f"the table cannot be partitioned by {entry!r}: {reason}; {remedy}", code="options")
+            raise Permanent(
+                f"the table cannot be partitioned by {entry!r}: {reason}; "
+                "change the sink's `partition`, or give the column another type in its `types`",
+                code="options",
+            )
         field_id = known.get((column.field_id, str(transform))) or next(counter)
         label = make_compatible_name(f"{name}_{unit}" if unit else name)
         label = re.sub(r"[^\0-~]", lambda match: f"_x{ord(match[0]):X}", label)  # names in Avro are ASCII

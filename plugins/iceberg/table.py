@@ -75,11 +75,17 @@ class IcebergTable(LakeTable[Any]):
         try:
             yield
         except FileNotFoundError as error:
-            problem = f"{self.options.path}: a file of the Iceberg table is missing ({error.filename or error})"
-            raise Permanent(f"{problem}; restore it, or delete the table and copy it again", code="table") from error
+            raise Permanent(
+                f"{self.options.path}: a file of the Iceberg table is missing ({error.filename or error}); "
+                "restore it, or delete the table and copy it again",
+                code="table",
+            ) from error
         except (CollectError, OSError):
             raise
         except Exception as error:
             reason = " ".join(str(error).split())[:300] or type(error).__name__
-            problem = f"{self.options.path}: the Iceberg table is damaged, or has a feature that is not supported"
-            raise Permanent(f"{problem} ({reason}); check it with the engine that wrote it", code="table") from error
+            raise Permanent(
+                f"{self.options.path}: the Iceberg table is damaged, or has a feature that is not supported "
+                f"({reason}); check it with the engine that wrote it",
+                code="table",
+            ) from error

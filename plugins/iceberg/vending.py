@@ -72,8 +72,10 @@ class _KeyVendor:
         except (ValueError, TypeError):
             raise self._build_error("has sent an answer that is not a table", "check catalog.url") from None
         if (location := normalize_location(table.metadata.location)) != self._location:
-            problem = f"has the table {self._table} in {location}, not in {self._location}"
-            raise self._build_error(problem, "set path to that folder, or name another table in catalog.table")
+            raise self._build_error(
+                f"has the table {self._table} in {location}, not in {self._location}",
+                "set path to that folder, or name another table in catalog.table",
+            )
         names = ("s3.access-key-id", "s3.secret-access-key", "s3.session-token")
         keys = AwsKeys(*(str(settings.get(name) or "") for name in names))
         if not (keys.access_key and keys.secret_key):

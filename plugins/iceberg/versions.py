@@ -69,8 +69,11 @@ class TableVersions:
                 (candidate for candidate in metadata.snapshots if _number_snapshot(candidate) == wanted), None
             )
             if (wanted and snapshot is None) or metadata.schema_by_id(schema_id) is None:
-                problem = f"{self._location}: the snapshot that this run reads has expired"
-                raise Permanent(f"{problem}; start a new run, and keep snapshots for longer", code="source-changed")
+                raise Permanent(
+                    f"{self._location}: the snapshot that this run reads has expired; "
+                    "start a new run, and keep snapshots for longer",
+                    code="source-changed",
+                )
             metadata = _select_schema(metadata, schema_id)
         tasks = self._manifests.plan_files(metadata, snapshot)
         return Snapshot(

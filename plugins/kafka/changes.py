@@ -160,8 +160,11 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
 
     def read_rows(self, stream: str, selection: RowSelection, context: CollectContext) -> AsyncGenerator[Batch, None]:
         del stream, selection, context
-        problem = "a topic has changes, not the present rows"
-        raise Permanent(problem, code="not-comparable", remedy="compare the copy with the table in its database")
+        raise Permanent(
+            "a topic has changes, not the present rows",
+            code="not-comparable",
+            remedy="compare the copy with the table in its database",
+        )
 
     async def _list_offsets(self, which: Any) -> list[int]:
         topic = await self._kafka.describe_topic(self._topic)
@@ -203,8 +206,11 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                 if len(events) >= count or len(reasons) >= SAMPLE_MESSAGES:
                     break
         if is_strict and reasons and not events:
-            problem = f"no change events can be read from the topic {self._topic}: {reasons[0]}"
-            raise Permanent(problem, code="format", remedy="the source kafka copies other messages")
+            raise Permanent(
+                f"no change events can be read from the topic {self._topic}: {reasons[0]}",
+                code="format",
+                remedy="the source kafka copies other messages",
+            )
         return events
 
     # ---- the table
@@ -423,8 +429,11 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         key = [*layout.schema.key]
         if origin.get("key") is not None and {*origin["key"]} != {*key}:
             keys = f"from ({', '.join(origin['key'])}) to ({', '.join(key)})"
-            remedy = "let the connector write a new snapshot to a new topic, and copy that"
-            raise Permanent(f"the key of the topic {self._topic} changes {keys}", code="key", remedy=remedy)
+            raise Permanent(
+                f"the key of the topic {self._topic} changes {keys}",
+                code="key",
+                remedy="let the connector write a new snapshot to a new topic, and copy that",
+            )
         before = origin.get("columns")
         columns = [*layout.schema.index_fields()]
         self._layout = layout
@@ -433,11 +442,16 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         dropped = [name for name in before or () if name not in columns]
         added = [name for name in columns if before and name not in before and (dropped or name in layout.filled)]
         if dropped:
-            text = f"the events no longer have {', '.join(dropped)}; the copy keeps the column, with outdated values"
-            await self.context.alert(f"table {self._topic}: {text}")
+            await self.context.alert(
+                f"table {self._topic}: "
+                f"the events no longer have {', '.join(dropped)}; the copy keeps the column, with outdated values"
+            )
         if added:
-            text = f"the events now have {', '.join(added)}, which is NULL in the rows that have not changed since"
-            await self.context.alert(f"table {self._topic}: {text}; {_NEW_SNAPSHOT}")
+            await self.context.alert(
+                f"table {self._topic}: "
+                f"the events now have {', '.join(added)}, which is NULL in the rows that have not changed since; "
+                f"{_NEW_SNAPSHOT}"
+            )
 
     async def _report_doubts(self, event: ChangeEvent) -> None:
         for name, kind in event.suspects:

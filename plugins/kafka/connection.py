@@ -286,10 +286,11 @@ class KafkaConnection:
         if not self._faults.last:
             hint = "" if self._has_answered else "; if its port needs TLS or a login, write url as kafkas://user@host"
             return Retryable(f"{self.server} did not answer within {RESPONSE_TIMEOUT:g} s{hint}", code="unreachable")
-        remedy = (
-            f"check {THE_URL} and the network, and that this host can reach the addresses that the brokers advertise"
+        return Retryable(
+            f"cannot connect to {self._faults.last}; "
+            f"check {THE_URL} and the network, and that this host can reach the addresses that the brokers advertise",
+            code="unreachable",
         )
-        return Retryable(f"cannot connect to {self._faults.last}; {remedy}", code="unreachable")
 
 
 def _explain_login_error(error: "KafkaError", options: KafkaOptions) -> Permanent | None:

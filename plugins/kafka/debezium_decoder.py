@@ -76,11 +76,17 @@ class EventLayout:
     def __init__(self, row: dict[str, Any], key: tuple[str, ...], connector: str, placeholder: str) -> None:
         parts = {part["field"]: part for part in row["fields"]}
         if lacking := [name for name in key if name not in parts]:
-            problem = f"the keys of the messages have the field {lacking[0]}, which their rows lack"
-            raise Permanent(problem, code="key", remedy="let the connector write each table to a topic of its own")
+            raise Permanent(
+                f"the keys of the messages have the field {lacking[0]}, which their rows lack",
+                code="key",
+                remedy="let the connector write each table to a topic of its own",
+            )
         if taken := [name for name in (*CHANGE_FIELDS, TABLE, SEQUENCE) if name in parts]:
-            problem = f"the column {taken[0]} has the name of a field that the task adds to each change"
-            raise Permanent(problem, code="column", remedy="add it to column.exclude.list in the connector")
+            raise Permanent(
+                f"the column {taken[0]} has the name of a field that the task adds to each change",
+                code="column",
+                remedy="add it to column.exclude.list in the connector",
+            )
         self.columns = [describe_column(part, connector) for part in parts.values()]
         self.key_columns = [column for name in key for column in self.columns if column.field.name == name]
         self.schema = Schema(tuple(column.field for column in self.columns), key)

@@ -301,8 +301,11 @@ class DebeziumEncoder:
                     code="key",
                 )
             for reason, count in reasons.items() if stream else ():
-                text = f"{reason} does not fit Debezium's format; the header {names.EXACT_HEADER} has the value"
-                self._context.count_changed_values(f"{stream}.{name}", text, count)
+                self._context.count_changed_values(
+                    f"{stream}.{name}",
+                    f"{reason} does not fit Debezium's format; the header {names.EXACT_HEADER} has the value",
+                    count,
+                )
             if name in layout.table.required and None in spelled[name]:
                 spelled[name] = [spelling.zero if value is None else value for value in spelled[name]]
         if not isinstance(records, Columns):

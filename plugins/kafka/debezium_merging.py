@@ -158,8 +158,11 @@ class MergedReader:
         if error.name() == "_PARTITION_EOF":  # the last offsets may be those of transaction markers
             self._advance_partition(message.partition() or 0, message.offset() or 0)
         elif error.name() in ("_AUTO_OFFSET_RESET", "OFFSET_OUT_OF_RANGE"):
-            problem = f"partition {message.partition()} of {self._topic} has lost messages that were not read yet"
-            raise Permanent(problem, code=GAP_CODE, remedy=self._gap_remedy)
+            raise Permanent(
+                f"partition {message.partition()} of {self._topic} has lost messages that were not read yet",
+                code=GAP_CODE,
+                remedy=self._gap_remedy,
+            )
         else:
             raise self._kafka.translate_error(error)
 

@@ -228,16 +228,20 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if self.options.format == "json":
             return
         if not self._shard.changes and {CHANGE, TABLE, SEQUENCE} <= {*list_batch_fields(batch)}:
-            problem = "a change cannot be sent later than the other changes of its row"
             remedy = (
                 "to load its table again, ",
                 self.context.refresh.narrow("TABLE"),
                 "; to send a stored history as it is, set format to json",
             )
-            raise Permanent(problem, code="format", remedy=remedy)
+            raise Permanent(
+                "a change cannot be sent later than the other changes of its row", code="format", remedy=remedy
+            )
         if self.options.format or self.options.topic_prefix:
-            problem = "the format debezium needs the log of PostgreSQL or MySQL, read without a site"
-            raise Permanent(problem, code="options", remedy="remove format and topic_prefix from the sink")
+            raise Permanent(
+                "the format debezium needs the log of PostgreSQL or MySQL, read without a site",
+                code="options",
+                remedy="remove format and topic_prefix from the sink",
+            )
 
     async def _prepare_messages(self, batch: Batch) -> tuple[Messages, int]:
         """Encode a batch, and create its topic. Returns the messages and their size, if the topic accepts them all."""
@@ -269,8 +273,11 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if not TOPIC_NAME.fullmatch(topic) or topic == self.options.state_topic:
             raise Permanent(f"{topic!r} cannot be the name of a topic", code="topic", remedy="choose another name")
         if not self._shares_topic and (other := self._streams.setdefault(topic, stream)) != stream:
-            problem = f"the tables {other} and {stream} would share the topic {topic}"
-            raise Permanent(problem, code="topic", remedy="copy one of them in another task, with its own topic")
+            raise Permanent(
+                f"the tables {other} and {stream} would share the topic {topic}",
+                code="topic",
+                remedy="copy one of them in another task, with its own topic",
+            )
         return topic
 
     async def _prepare_topic(self, topic: str) -> TopicRules:
@@ -405,9 +412,15 @@ def _list_published_runs(state: StateTopic) -> list[tuple[int, str]]:
 
 def _explain_refusal(topic: str, rules: TopicRules, key: bytes | None, size: int) -> Permanent | None:
     if size > rules.max_bytes:
-        problem = f"a message needs {size:,} bytes, but the topic {topic} allows {rules.max_bytes:,}"
-        return Permanent(problem, code="too-large", remedy="raise its max.message.bytes, or drop the large field")
+        return Permanent(
+            f"a message needs {size:,} bytes, but the topic {topic} allows {rules.max_bytes:,}",
+            code="too-large",
+            remedy="raise its max.message.bytes, or drop the large field",
+        )
     if key is None and "compact" in rules.policy:
-        problem = f"a message has no key, which the compacted topic {topic} requires"
-        return Permanent(problem, code="key", remedy="give the rows a key, or use a topic with cleanup.policy=delete")
+        return Permanent(
+            f"a message has no key, which the compacted topic {topic} requires",
+            code="key",
+            remedy="give the rows a key, or use a topic with cleanup.policy=delete",
+        )
     return None

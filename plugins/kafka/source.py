@@ -83,8 +83,11 @@ class KafkaSourceOptions(RegistryOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not (self.initial_snapshot or self.topic):
-            reason = "needs a topic, because it would also skip the first records of topics that are created later"
-            raise InvalidOption("initial_snapshot", reason, remedy="set topic, or remove it")
+            raise InvalidOption(
+                "initial_snapshot",
+                "needs a topic, because it would also skip the first records of topics that are created later",
+                remedy="set topic, or remove it",
+            )
 
 
 class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
@@ -131,8 +134,11 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             if await self._events.is_event(value):
                 problem = f"the topic {topic} has change events of Debezium"
                 if self.options.topic:
-                    remedy = 'to mirror their table, set plugin = "kafka-changes" in place of detect_changes'
-                    raise Permanent(problem, code=CHANGE_EVENTS_CODE, remedy=remedy)
+                    raise Permanent(
+                        problem,
+                        code=CHANGE_EVENTS_CODE,
+                        remedy='to mirror their table, set plugin = "kafka-changes" in place of detect_changes',
+                    )
                 self.context.warn(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
 
     async def list_streams(self) -> list[str]:

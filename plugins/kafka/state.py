@@ -149,8 +149,11 @@ class StateTopic:
         try:
             return msgspec.json.decode(value, type=StoredPosition)
         except msgspec.DecodeError as error:
-            problem = f"the topic {self.name} has a checkpoint that cannot be read ({error})"
-            raise Permanent(problem, code="sink-format", remedy="choose another state_topic") from None
+            raise Permanent(
+                f"the topic {self.name} has a checkpoint that cannot be read ({error})",
+                code="sink-format",
+                remedy="choose another state_topic",
+            ) from None
 
     async def write_entries(self, entries: Mapping[Key, bytes | None]) -> None:
         """Store values in order, outside of a transaction. None deletes a key."""
@@ -220,8 +223,11 @@ class StateTopic:
                 await on_stall()
                 on_stall = None
             elif waited > TRANSACTION_TIMEOUT + RESPONSE_TIMEOUT:
-                problem = f"the topic {self.name} of {self._kafka.server} cannot be read beyond offset {offset}"
-                raise Retryable(f"{problem}; a transaction hangs there, or its broker is down", code="busy")
+                raise Retryable(
+                    f"the topic {self.name} of {self._kafka.server} cannot be read beyond offset {offset}; "
+                    "a transaction hangs there, or its broker is down",
+                    code="busy",
+                )
         await self._kafka.call(consumer.unassign)
 
     def _poll_records(self, consumer: "Consumer", take: Callable[[Key, int, bytes | None], None], end: int) -> int:

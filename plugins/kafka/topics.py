@@ -58,8 +58,11 @@ async def create_topic(connection: KafkaConnection, topic: str, partitions: int,
     except CollectError as error:
         name = get_error_name(error)
         if name.startswith(("INVALID_", "POLICY_")) or name in ("TOPIC_EXCEPTION", "TOPIC_AUTHORIZATION_FAILED"):
-            problem = f"the topic {topic} does not exist, and cannot be created: {error.message}"
-            raise Permanent(problem, code="topic", remedy="create it yourself, or choose another name") from None
+            raise Permanent(
+                f"the topic {topic} does not exist, and cannot be created: {error.message}",
+                code="topic",
+                remedy="create it yourself, or choose another name",
+            ) from None
         if name != "TOPIC_ALREADY_EXISTS":
             raise
     deadline = time.monotonic() + RESPONSE_TIMEOUT

@@ -66,24 +66,33 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
 
 def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Sequence[str]) -> None:
     if [*snapshot.partition] != [*partition]:
-        problem = f"the table is partitioned by {[*snapshot.partition]}, not by {[*partition]}"
         remedy = (
             ("choose a new table",) if snapshot.is_user_table() else (table.context.refresh, " to replace the table")
         )
-        raise Permanent(problem, code="partition", remedy=("remove `partition`, or ", *remedy))
+        raise Permanent(
+            f"the table is partitioned by {[*snapshot.partition]}, not by {[*partition]}",
+            code="partition",
+            remedy=("remove `partition`, or ", *remedy),
+        )
 
 
 def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Field, old: Field | None) -> Field | None:
     """Return the column for a field; None if it has no type yet. Such a column appears with its first value."""
     if table.context.scope and not _has_plain_names(field):  # it could make the table unreadable for all scopes
-        reason = f"the field {field.name!r} has an empty name, or one with a control character"
-        raise Permanent(f"{reason}; rename it with the transform `fields`", code="column")
+        raise Permanent(
+            f"the field {field.name!r} has an empty name, or one with a control character; "
+            "rename it with the transform `fields`",
+            code="column",
+        )
     if old and old.type == field.type:
         return old
     if old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
         noun = table.context.scope.noun
-        reason = f"the field {field.name!r} needs the type {field.type}, but other {noun}s store {old.type}"
-        raise Permanent(f"{reason}; convert it with the transform `fields`", code="schema-changed")
+        raise Permanent(
+            f"the field {field.name!r} needs the type {field.type}, but other {noun}s store {old.type}; "
+            "convert it with the transform `fields`",
+            code="schema-changed",
+        )
     if table.choose_type(field.type) != field.type:
         raise build_conflict_error(field.name, f"it would need the type {field.type}")
     return None if field.type == types.NULL else Field(field.name, field.type)
@@ -245,8 +254,11 @@ class TableEdit:
                 self._replace_files([file], self._read_rows(file))
             except Permanent as error:  # its text may have a value
                 noun = self._table.context.scope.noun
-                reason = f"a column needs a wider type, but the rows of another {noun} cannot be converted"
-                raise Permanent(f"{reason}; convert the field with the transform `fields`", code=error.code) from None
+                raise Permanent(
+                    f"a column needs a wider type, but the rows of another {noun} cannot be converted; "
+                    "convert the field with the transform `fields`",
+                    code=error.code,
+                ) from None
         self._widened = [*self._files.values()]
         self._files = own
 
@@ -407,8 +419,11 @@ def _require_unique_keys(table: LakeTable[Any], keys: pa.Table) -> None:
     if pc.any(repeats).as_py():
         example = keys.filter(repeats).slice(0, 1)
         shown = ", ".join(f"{name} = {arrow.list_json_values(example[name])[0]!r:.100}" for name in keys.column_names)
-        problem = f"{table.options.path}: the table has several rows with {shown}, and an upsert would keep only one"
-        raise Permanent(f"{problem}; delete the others, and run the task again", code="key")
+        raise Permanent(
+            f"{table.options.path}: the table has several rows with {shown}, and an upsert would keep only one; "
+            "delete the others, and run the task again",
+            code="key",
+        )
 
 
 def _is_same_field(stored: pa.Field, wanted: pa.Field) -> bool:

@@ -64,8 +64,10 @@ def load_writable(table: LakeTable[Any]) -> Snapshot | None:
     if table.context.scope:
         _claim_for_scopes(table, snapshot)
     if snapshot and snapshot.obstacle:
-        reason = f"the table cannot be written, because {snapshot.obstacle}"
-        raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="sink-unwritable")
+        raise Permanent(
+            f"{table.options.path}: the table cannot be written, because {snapshot.obstacle}; choose a new table",
+            code="sink-unwritable",
+        )
     return snapshot
 
 
@@ -78,8 +80,12 @@ def _claim_for_scopes(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
         store.create_exclusive(SCOPES_FILE, owner)
     if store.read_file(SCOPES_FILE) != owner or (snapshot and table.context.scope.column not in snapshot.partition):
         scope = table.context.scope
-        reason = f"it is not a table that the {scope.noun}s of this task have created, partitioned by {scope.column}"
-        raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="table-taken")
+        raise Permanent(
+            f"{table.options.path}: "
+            f"it is not a table that the {scope.noun}s of this task have created, partitioned by {scope.column}; "
+            "choose a new table",
+            code="table-taken",
+        )
 
 
 def _commit_for_scope(table: LakeTable[Any], snapshot: Snapshot | None, change: TableCommit) -> bool:
@@ -335,8 +341,10 @@ class TablePublisher:
             and not all(shard_state.run for shard_state in states)
             and sum(shard_state.records for shard_state in states) < run.records
         ):
-            remedy = f"restore the folder and retry, or {Phrase('resubmit')}"
-            raise Retryable(f"records that this run committed are missing; {remedy}", code="sink-lost")
+            raise Retryable(
+                f"records that this run committed are missing; restore the folder and retry, or {Phrase('resubmit')}",
+                code="sink-lost",
+            )
         commits = {}
         for name in {name for shard_state in states for name in shard_state.tables} | (
             {""} & {*state.tables} if replaces else set()

@@ -262,9 +262,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             with contextlib.closing(store):
                 twins = await self._run(_list_twins, store, name, table.metadata_folder)
         if twins:
-            problem = f"the table {name!r} would be created beside the existing table {twins[0]!r}"
-            remedy = f"To fill {twins[0]!r}, name it in `path` of the sink; otherwise rename one of them"
-            raise Permanent(f"{problem}. {remedy}", code="case-twin")
+            raise Permanent(
+                f"the table {name!r} would be created beside the existing table {twins[0]!r}. "
+                f"To fill {twins[0]!r}, name it in `path` of the sink; otherwise rename one of them",
+                code="case-twin",
+            )
 
     def _choose_partition(self, batch: Batch, snapshot: Snapshot | None, *, is_new: bool) -> Sequence[str]:
         """For the changes of several tables, `partition` applies to the new tables that have its fields."""

@@ -88,8 +88,10 @@ class LakeSource(Source[OptionsT]):
         try:
             yield
         except OSError as error:
-            remedy = "if its snapshot has expired, start a new run"
-            raise Permanent(f"{self.options.path}: a file cannot be read ({error}); {remedy}", code="source") from None
+            raise Permanent(
+                f"{self.options.path}: a file cannot be read ({error}); if its snapshot has expired, start a new run",
+                code="source",
+            ) from None
 
     async def _find_tables(self, path: str) -> dict[str, str]:
         """Return the path of each table that `{stream}` matches, by the name of its stream."""
@@ -114,8 +116,10 @@ class LakeSource(Source[OptionsT]):
             if not name:
                 raise Permanent("lake tables cannot be read as one stream; remove combine_streams", code="options")
             if name not in (paths := await self._find_tables(options.path)):
-                problem = f"{options.path}: there is no table {name!r}"
-                raise Permanent(f"{problem}; the tables are: {', '.join(paths) or 'none'}", code="source-missing")
+                raise Permanent(
+                    f"{options.path}: there is no table {name!r}; the tables are: {', '.join(paths) or 'none'}",
+                    code="source-missing",
+                )
             options = self.select_table(name, paths[name])
         table = await self.table_class.open(replace(self.context, options=options))
         with self._translate_errors():
@@ -131,8 +135,11 @@ class LakeSource(Source[OptionsT]):
 
     async def list_streams(self) -> list[str]:
         if not (paths := await self._find_tables(self.options.path)):
-            remedy = "check the path. To read a single table, name its folder without / at the end"
-            raise Permanent(f"{self.options.path}: there is no table in this folder; {remedy}", code="source-missing")
+            raise Permanent(
+                f"{self.options.path}: there is no table in this folder; "
+                "check the path. To read a single table, name its folder without / at the end",
+                code="source-missing",
+            )
         return sorted(paths)
 
     async def discover(self) -> list[Stream]:

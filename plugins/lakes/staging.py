@@ -225,8 +225,11 @@ class RowBuffer:
         limits = self._snapshot.max_lengths if self._snapshot else {}
         for name in limits.keys() & {*table.column_names}:
             is_long = pc.greater(pc.utf8_length(table[name].cast(pa.large_string())), limits[name]).fill_null(False)
-            reason = f"{name}: its column holds at most {limits[name]} characters; change the column"
-            _refuse_rows(batch, pc.and_not(is_long, deletes), reason)
+            _refuse_rows(
+                batch,
+                pc.and_not(is_long, deletes),
+                f"{name}: its column holds at most {limits[name]} characters; change the column",
+            )
 
     def _check_rows(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
         key = self.spell_names(self.key)
@@ -249,8 +252,11 @@ class RowBuffer:
                 remedy = f'choose another field or a part of a time, such as "{name}:month", or set `types`'
                 raise Permanent(f"partition: {name} is {column.type}, not {wanted}; {remedy}", code="partition")
             if column.type == types.TEXT and name in table.column_names and not self._table.partitions_empty_text:
-                reason = f"{name}: the format would read an empty partition value as null; replace it in a transform"
-                _refuse_rows(batch, pc.and_not(pc.equal(table[name], ""), deletes), reason)
+                _refuse_rows(
+                    batch,
+                    pc.and_not(pc.equal(table[name], ""), deletes),
+                    f"{name}: the format would read an empty partition value as null; replace it in a transform",
+                )
 
     def spell_names(self, names: Iterable[str]) -> list[str]:
         """Spell names as their columns do."""
@@ -303,8 +309,11 @@ class RowBuffer:
     def _count_partition(self, partition: Mapping[str, Any]) -> None:
         self._partitions.add(tuple(partition.values()))
         if len(self._partitions) > MAX_PARTITIONS:
-            remedy = "choose fields with fewer values, or a part of the time, such as :month"
-            raise Permanent(f"partition makes more than {MAX_PARTITIONS:,} partitions; {remedy}", code="partition")
+            raise Permanent(
+                f"partition makes more than {MAX_PARTITIONS:,} partitions; "
+                "choose fields with fewer values, or a part of the time, such as :month",
+                code="partition",
+            )
 
     def take_files(self) -> StagedRows:
         """Write the buffered rows, and return the files since the last call."""

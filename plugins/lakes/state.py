@@ -177,8 +177,11 @@ class StateFile(Generic[State]):
                     require_state_format(stored, place="the table", state=f"the table with its folder {STATE_FOLDER}")
                     return versions[-1], msgspec.json.decode(data, type=self._kind)
                 except msgspec.DecodeError as error:
-                    remedy = "restore it from a backup, or remove the folder of the table and copy it again"
-                    raise Permanent(f"the file {name} is damaged ({error}); {remedy}", code="sink-damaged") from None
+                    raise Permanent(
+                        f"the file {name} is damaged ({error}); "
+                        "restore it from a backup, or remove the folder of the table and copy it again",
+                        code="sink-damaged",
+                    ) from None
         return 0, self._kind()
 
 

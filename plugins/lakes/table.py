@@ -77,8 +77,9 @@ class LakeSourceOptions(LakeOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if STREAM_PLACEHOLDER in self.path.rstrip("/").rpartition("/")[0] or self.path.count(STREAM_PLACEHOLDER) > 1:
-            remedy = "write it like lake/{stream}"
-            raise InvalidOption("path", "can have {stream} only once, in its last part", remedy=remedy)
+            raise InvalidOption(
+                "path", "can have {stream} only once, in its last part", remedy="write it like lake/{stream}"
+            )
 
 
 class LakeSinkOptions(LakeOptions, kw_only=True):

@@ -187,8 +187,11 @@ class RecordTable:
         if (text := await self._read_row("record")) is None:
             return None
         if msgspec.json.decode(text).get("format") != RECORD_FORMAT:
-            problem = "another version of collect-node has begun a migration here"
-            raise Permanent(f"{self.db.label}: {problem}; finish it or give it up with that version", code="state")
+            raise Permanent(
+                f"{self.db.label}: another version of collect-node has begun a migration here; "
+                "finish it or give it up with that version",
+                code="state",
+            )
         return msgspec.json.decode(text, type=MigrationRecord)
 
     async def write_record(self, record: MigrationRecord) -> None:

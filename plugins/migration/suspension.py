@@ -171,8 +171,11 @@ async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
         start = f"CONSTRAINT {db.quote_name(name)} FOREIGN KEY "
         clauses = [line.strip().removesuffix(",") for line in text.split("\n") if line.strip().startswith(start)]
         if len(clauses) != 1:
-            problem = f"the foreign key {name} of table {table} cannot be saved"
-            raise Permanent(f"{db.label}: {problem}; drop it, and add it after the migration", code="query")
+            raise Permanent(
+                f"{db.label}: the foreign key {name} of table {table} cannot be saved; "
+                "drop it, and add it after the migration",
+                code="query",
+            )
         columns = clauses[0].removeprefix(start).partition(" REFERENCES ")[0]
         indexes = re.findall(rf"^  KEY `(.*)` {re.escape(columns)},?$", text, re.MULTILINE)
         rule = SuspendedRule(

@@ -57,8 +57,11 @@ async def claim_collection(target: Collection, task: str, scope: Scope) -> None:
     is_used = await read_collection_id(target) and (await target.find_one({}) or await tasks.find_one(others))
     # Read the claim again: another scope may have begun meanwhile.
     if target.name.startswith((INTERNAL_PREFIX, "system.")) or (is_used and not await tasks.find_one(claim)):
-        reason = f"the collection {target.name!r} was not created by the {scope.noun}s of this task"
-        raise Permanent(f"{reason}; choose another collection, or drop it", code="table-taken")
+        raise Permanent(
+            f"the collection {target.name!r} was not created by the {scope.noun}s of this task; "
+            "choose another collection, or drop it",
+            code="table-taken",
+        )
     await tasks.update_one(claim, {"$set": {"task": owner, "collection": target.name}}, upsert=True)
 
 

@@ -76,8 +76,11 @@ async def require_same_history(database: Database, info: ServerInfo, position: C
             if not await oplog.find_one({"ts": timestamp}, {"ts": 1}):
                 first = await oplog.find_one({}, {"ts": 1})
                 if first and first["ts"] < timestamp:
-                    reason = "the server lacks a change that the task has read, as after a restore from a backup"
-                    raise build_gap_error(reason, refresh, "collection")
+                    raise build_gap_error(
+                        "the server lacks a change that the task has read, as after a restore from a backup",
+                        refresh,
+                        "collection",
+                    )
 
 
 async def list_collections(database: Database) -> list[dict[str, Any]]:

@@ -468,8 +468,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         try:
             await self._target.create_index([(field, 1) for field in key], unique=True)
         except DuplicateKeyError:
-            problem = f"several documents of {self._target.name!r} have the same {', '.join(key)}, or none"
-            raise Permanent(f"{problem}; correct or delete them, or choose another key", code="key") from None
+            raise Permanent(
+                f"several documents of {self._target.name!r} have the same {', '.join(key)}, or none; "
+                "correct or delete them, or choose another key",
+                code="key",
+            ) from None
 
     async def _load_checkpoint(self) -> Checkpoint:
         """Return the shard's position. Its checkpoint is created if it is missing."""

@@ -31,8 +31,10 @@ async def plan_snapshot(collection: Collection, cluster_time: str) -> ShardSnaps
     from pymongo.errors import OperationFailure
 
     if not cluster_time:
-        reason = "a standalone MongoDB server has no snapshots; make it a replica set of one"
-        return ShardSnapshot(missing=reason, version=await read_version(collection))
+        return ShardSnapshot(
+            missing="a standalone MongoDB server has no snapshots; make it a replica set of one",
+            version=await read_version(collection),
+        )
     try:
         async with open_session(collection, cluster_time) as session:
             await collection.find_one({}, {"_id": 1}, session=session, max_time_ms=MAJORITY_WAIT_MS)
@@ -71,8 +73,9 @@ async def open_session(collection: Collection, cluster_time: str) -> AsyncIterat
         raise SnapshotLost("MongoDB has snapshot reads only since version 5.0") from None
     except OperationFailure as error:
         if error.code == SNAPSHOT_TOO_OLD:
-            remedy = "raise minSnapshotHistoryWindowInSeconds"
-            raise SnapshotLost(f"the run took longer than the server keeps its history; {remedy}") from None
+            raise SnapshotLost(
+                "the run took longer than the server keeps its history; raise minSnapshotHistoryWindowInSeconds"
+            ) from None
         if error.code in UNAVAILABLE_CODES:
             raise SnapshotLost(_describe_refusal(collection, error)) from None
         raise

@@ -139,8 +139,11 @@ class MongoSource(Source[MongoSourceOptions]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         if not (request.stream or self.options.collection):
-            remedy = "set collection, or remove combine_streams and [range]"
-            raise Permanent(f"several collections cannot be read as one stream; {remedy}", code="options")
+            raise Permanent(
+                "several collections cannot be read as one stream; "
+                "set collection, or remove combine_streams and [range]",
+                code="options",
+            )
         with translate_mongo_errors(self.options):
             collection = await self._mongo.require_collection(request.stream)
             if (selector := request.range or request.since) is not None:

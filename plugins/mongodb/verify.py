@@ -70,9 +70,11 @@ async def refuse_case_twin(target: Collection) -> None:
         return
     for name in names:
         if not any([await target.database[state].find_one({"collection": name}) for state in (TASKS, RUNS)]):
-            problem = f"the collection {target.name!r} would be created beside {name!r}, which differs only in case"
-            remedy = f"set collection = {name!r}, or create {target.name!r} yourself if you want both"
-            raise Permanent(f"{problem}; {remedy}", code="case-twin")
+            raise Permanent(
+                f"the collection {target.name!r} would be created beside {name!r}, which differs only in case; "
+                f"set collection = {name!r}, or create {target.name!r} yourself if you want both",
+                code="case-twin",
+            )
 
 
 async def take_over_collection(target: Collection, task: str) -> None:

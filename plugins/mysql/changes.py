@@ -227,8 +227,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             detail = str(error.__cause__.args[-1] if error.__cause__ else error)
             if "same server_uuid/server_id" in detail:
                 raise Retryable(f"{self._label}: another attempt has taken over the log", code="conflict") from error
-            reason = f"the server no longer has the changes since the last run ({detail.partition(';')[0]})"
-            raise self._explain_loss(reason) from error
+            raise self._explain_loss(
+                f"the server no longer has the changes since the last run ({detail.partition(';')[0]})"
+            ) from error
         self._steps.extend(map(self._reader.read_event, received))
         return size
 
@@ -420,8 +421,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             databases = {self._database, *(database for database, _ in catalog.children)}
             if is_ours or await mysql_server.may_reach(db, query, databases):
                 # Triggers, functions and views can pass it on to any table, and the user may not see these.
-                reason = f"a session has logged {statement.summary} as a statement; set its binlog_format to ROW"
-                return self._request_loads(None, reason)
+                return self._request_loads(
+                    None, f"a session has logged {statement.summary} as a statement; set its binlog_format to ROW"
+                )
         return ()
 
     def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:

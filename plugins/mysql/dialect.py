@@ -555,8 +555,11 @@ class Mysql(ServerDatabase):
         if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
             return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
         if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
-            reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
-            return Permanent(f"{self.label}: {reason}", code="refused")
+            return Permanent(
+                f"{self.label}: "
+                "a row with another key has the same value in a unique index, as the table's collation compares it",
+                code="refused",
+            )
         if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
             return self._handle_read_only(str(error.args[-1]))
         is_from_server = any(number in numbers for numbers in SERVER_ERRORS)

@@ -34,8 +34,11 @@ def load_tls_files(context: ssl.SSLContext, files: TlsFiles) -> None:
         except ssl.SSLError as error:
             if error.reason == "KEY_VALUES_MISMATCH":
                 raise Permanent("the client key does not belong to the client certificate", code="tls") from None
-            remedy = "give both in the PEM format, and the key without a passphrase"
-            raise Permanent(f"the client certificate or its key is missing or invalid; {remedy}", code="tls") from None
+            raise Permanent(
+                "the client certificate or its key is missing or invalid; "
+                "give both in the PEM format, and the key without a passphrase",
+                code="tls",
+            ) from None
 
 
 def join_client_files(files: TlsFiles) -> str:

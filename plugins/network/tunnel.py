@@ -155,11 +155,15 @@ class Tunnel(SshSession):
         import asyncssh
 
         if getattr(error, "code", None) == asyncssh.OPEN_ADMINISTRATIVELY_PROHIBITED:
-            remedy = "check AllowTcpForwarding and PermitOpen in its sshd_config, and the options of the authorized key"
-            return Permanent(f"{self._label} does not allow a tunnel to {target}; {remedy}", code="ssh")
-        remedy = "check the host and the port in the URL, as the SSH server sees them"
+            return Permanent(
+                f"{self._label} does not allow a tunnel to {target}; "
+                "check AllowTcpForwarding and PermitOpen in its sshd_config, and the options of the authorized key",
+                code="ssh",
+            )
         return Retryable(
-            f"{self._label} cannot reach {target}: {str(error) or 'no answer'}; {remedy}", code="unreachable"
+            f"{self._label} cannot reach {target}: {str(error) or 'no answer'}; "
+            "check the host and the port in the URL, as the SSH server sees them",
+            code="unreachable",
         )
 
 

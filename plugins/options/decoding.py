@@ -243,9 +243,11 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], lo
         if name in data:
             yield from _find_value_problems(field.type, data[name], _extend_pointer(location, name))
         elif field.required:
-            remedy = f"add {name}{_format_examples(field.type)}"
             yield OptionProblem(
-                pointer=_extend_pointer(location, name), message="is missing", remedy=remedy, code="missing"
+                pointer=_extend_pointer(location, name),
+                message="is missing",
+                remedy=f"add {name}{_format_examples(field.type)}",
+                code="missing",
             )
 
 

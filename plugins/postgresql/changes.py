@@ -142,8 +142,11 @@ class PostgresqlChangesOptions(SqlChangesOptions):
         if self.parsed_url.dialect != DIALECT:
             raise InvalidOption("url", "must name a database of PostgreSQL", allowed=DIALECT.example_url)
         if self.temporary_slot and not self.initial_snapshot:
-            problem = "would lose the changes during each interruption without initial_snapshot"
-            raise InvalidOption("temporary_slot", problem, remedy="remove one of them")
+            raise InvalidOption(
+                "temporary_slot",
+                "would lose the changes during each interruption without initial_snapshot",
+                remedy="remove one of them",
+            )
 
 
 class _OutdatedCatalog(Exception):
@@ -215,8 +218,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def _require_same_server(self, db: Database) -> None:
         """An address may lead to several servers. Rows must come from the one whose log is read."""
         if self._server_start is not None and (await db.fetch_rows(SERVER_START))[0][0] != self._server_start:
-            problem = "the server has restarted, or the URL leads to several servers in turn"
-            raise Retryable(f"{db.label}: {problem}", code="unreachable")
+            raise Retryable(
+                f"{db.label}: the server has restarted, or the URL leads to several servers in turn", code="unreachable"
+            )
 
     async def release(self, owner: str, slot: str) -> None:
         if slot not in ("", self._name_slot(owner).name):  # the task was restored under another name
@@ -371,15 +375,20 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             raise build_promotion_error(db)
         has_failed_over = origin["timeline"] != position.origin["timeline"]
         if confirmed is None and position.origin.get("standby") and not (origin["standby"] or has_failed_over):
-            problem = "the server is the primary, but the task's replication slot is on a standby"
-            raise Retryable(f"{db.label}: {problem}; start that standby, or let the URL lead to it", code="unreachable")
+            raise Retryable(
+                f"{db.label}: the server is the primary, but the task's replication slot is on a standby; "
+                "start that standby, or let the URL lead to it",
+                code="unreachable",
+            )
         if has_failed_over and (gap := await self._cross_fork(position, origin["timeline"])):
             return gap
         if confirmed is None:
             return self._explain_lost_slot(has_failed_over=has_failed_over, is_standby=origin["standby"])
         if end + MAX_PAGE_HEADER < position.log and origin["standby"]:
-            problem = "the standby is behind the position of the task; let it catch up with its primary"
-            raise Retryable(f"{db.label}: {problem}", code="unreachable")
+            raise Retryable(
+                f"{db.label}: the standby is behind the position of the task; let it catch up with its primary",
+                code="unreachable",
+            )
         if end + MAX_PAGE_HEADER < position.log:
             return "the server was restored from a backup"
         if not await self._slot.has_publication(db):

@@ -722,9 +722,10 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
                 await self._db.execute(f"CREATE SCHEMA {self._db.quote_name(schema)}")
         except Permanent as error:
             if not await self._db.fetch_rows(exists, schema):
-                problem = f"the schema {schema} is missing, and cannot be created ({error})"
                 raise Permanent(
-                    f"{problem}; run `CREATE SCHEMA {self._db.quote_name(schema)}`", code=error.code
+                    f"the schema {schema} is missing, and cannot be created ({error}); "
+                    f"run `CREATE SCHEMA {self._db.quote_name(schema)}`",
+                    code=error.code,
                 ) from None
 
     async def ensure_state_schema(self) -> None:
@@ -954,8 +955,10 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
         """Join a list of values. Planning a chain of ORs takes far longer than deleting its rows."""
         bound = [[*map(self.bind_encoded, columns, key)] for key in keys]
         rows = ", ".join(f"({', '.join(placeholder for placeholder, _ in key)})" for key in bound)
-        text = f"({', '.join(column.quoted for column in columns)}) IN (VALUES {rows})"
-        return SqlCondition(text, tuple(parameter for key in bound for _, parameter in key))
+        return SqlCondition(
+            f"({', '.join(column.quoted for column in columns)}) IN (VALUES {rows})",
+            tuple(parameter for key in bound for _, parameter in key),
+        )
 
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """An array may have any number of dimensions, whatever its declaration says."""

@@ -22,9 +22,11 @@ LOG_END = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_c
 
 
 def build_promotion_error(db: Database) -> Retryable:
-    problem = "the server is a standby, and the task's replication slot is that of the primary"
-    remedy = "promote this server, or let the URL lead to the primary"
-    return Retryable(f"{db.label}: {problem}; {remedy}", code="unreachable")
+    return Retryable(
+        f"{db.label}: the server is a standby, and the task's replication slot is that of the primary; "
+        "promote this server, or let the URL lead to the primary",
+        code="unreachable",
+    )
 
 
 async def find_fork(stream: ReplicationStream, earlier: str, current: str) -> int | None:

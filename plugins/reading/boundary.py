@@ -125,8 +125,11 @@ class BoundaryRows:
 
     def __init__(self, since: Since, bound: Any, last_state: BoundaryState) -> None:
         if since.lag and ordering.is_text_cursor(bound):
-            problem = f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}"
-            raise Permanent(f"{problem}; choose another field, or remove lag", code="field")
+            raise Permanent(
+                f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}; "
+                "choose another field, or remove lag",
+                code="field",
+            )
         self.cursor_group = KeyGroup(since.value, None)
         if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)

@@ -57,6 +57,9 @@ def _get_default(role: str, name: str, db: Database) -> Any:
 
 def _set_attribute(db: Database, name: str, value: object) -> None:
     if name in ROLES and not isinstance(value, DatabaseRole):
-        problem = f"the SQL dialect {db.name} has an attribute `{name}`, which `Database` now uses itself"
-        raise Permanent(f"{problem}; rename it in the dialect", code="plugin")
+        raise Permanent(
+            f"the SQL dialect {db.name} has an attribute `{name}`, which `Database` now uses itself; "
+            "rename it in the dialect",
+            code="plugin",
+        )
     object.__setattr__(db, name, value)

@@ -238,8 +238,11 @@ def select_records(db: sa.Connection, query: sa.Select[Any], schema: Schema) -> 
                 try:
                     record[field.name] = load(value)
                 except (ValueError, TypeError) as error:
-                    problem = f"column {field.name!r} has a value that is not valid {field.type} ({error})"
-                    raise Permanent(f"{problem}; read a view that converts it", code="value") from None
+                    raise Permanent(
+                        f"column {field.name!r} has a value that is not valid {field.type} ({error}); "
+                        "read a view that converts it",
+                        code="value",
+                    ) from None
             yield record
 
 

@@ -70,8 +70,11 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
         if ":" in login or re.search(r"(password|pwd)(=|%3d)", self.url, re.IGNORECASE):
             raise InvalidOption("url", "contains a password", remedy='remove it; set password = { secret = "NAME" }')
         if name := _find_credential(self.url):
-            remedy = 'remove it; give it as password = { secret = "NAME" }, or in the settings of the driver'
-            raise InvalidOption("url", f"has the credential {name} in clear text", remedy=remedy)
+            raise InvalidOption(
+                "url",
+                f"has the credential {name} in clear text",
+                remedy='remove it; give it as password = { secret = "NAME" }, or in the settings of the driver',
+            )
         if self.parts.netloc.rpartition("@")[2] and len(check_hosts("url", self.url)) > 1:
             raise InvalidOption("url", "must name a single host", remedy=f"write it like {_EXAMPLE_URL}")
 
@@ -164,14 +167,19 @@ class DriverConnection:
             async with asyncio.timeout(self._options.timeout):
                 return await asyncio.wrap_future(self._thread.submit(call))
         except TimeoutError:
-            remedy = "look for a session that holds a lock, or raise `timeout`"
-            raise Retryable(f"{self._label} has not answered in time; {remedy}", code="timeout") from None
+            raise Retryable(
+                f"{self._label} has not answered in time; look for a session that holds a lock, or raise `timeout`",
+                code="timeout",
+            ) from None
 
     async def _connect(self) -> "sa.Connection":
         if self._db is None:
             if self._context.isolated:
-                reason = "its drivers open files and connections that the node cannot confine"
-                raise Permanent(f"a tenant cannot use the plugin sqlalchemy, because {reason}", code="permission")
+                raise Permanent(
+                    "a tenant cannot use the plugin sqlalchemy, because "
+                    "its drivers open files and connections that the node cannot confine",
+                    code="permission",
+                )
             await self._call(self._open_database, await self._check_url())
         assert self._db is not None
         return self._db
@@ -180,14 +188,20 @@ class DriverConnection:
         url = await self._call(_parse_url, self._options)
         network = self._context.network
         if (route := get_route(network)).tunnel or route.tls:
-            remedy = "remove them from the connection, and configure the driver instead"
-            raise Permanent(f"the plugin sqlalchemy has no SSH tunnels or TLS files; {remedy}", code="options")
+            raise Permanent(
+                "the plugin sqlalchemy has no SSH tunnels or TLS files; "
+                "remove them from the connection, and configure the driver instead",
+                code="options",
+            )
         if is_command(network):
             return url
         for name, value in url.query.items():
             if name.lower() not in _PARAMETERS or not (isinstance(value, str) and _PLAIN_VALUE.fullmatch(value)):
-                remedy = f"a node allows only plain words for: {', '.join(_PARAMETERS)}"
-                raise Permanent(f"the parameter {name[:64]!r} of url is not allowed; {remedy}", code="options")
+                raise Permanent(
+                    f"the parameter {name[:64]!r} of url is not allowed; "
+                    f"a node allows only plain words for: {', '.join(_PARAMETERS)}",
+                    code="options",
+                )
         if not url.host:
             return url.set(database=str(self._context.roots.resolve(url.database or "")))
         if re.search(r"[;(){}=]", f"{url.username}{url.database}"):  # it could add to the driver's connection string
@@ -205,9 +219,11 @@ class DriverConnection:
             backend = url.get_backend_name()
             module = (getattr(error, "name", None) or "").partition(".")[0]
             package = _PACKAGES.get(backend) or module or f"sqlalchemy-{backend}"
-            remedy = f"check its spelling, or run `pip install {package}` on every host and restart the node"
-            problem = f"the dialect or driver {url.drivername} is not installed ({error})"
-            raise Permanent(f"{problem}; {remedy}", code="plugin") from None
+            raise Permanent(
+                f"the dialect or driver {url.drivername} is not installed ({error}); "
+                f"check its spelling, or run `pip install {package}` on every host and restart the node",
+                code="plugin",
+            ) from None
         if engine.dialect.is_async:
             raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in {THE_URL}", code="options")
         try:

@@ -161,5 +161,6 @@ class TableCursor:
                 value = ordering.from_sort_key(key)[:10]
             return convert_value(value, type(own)(own.kind))
         except ValueError as error:
-            problem = f"the cursor {value!r} does not fit column {self._since.field!r}"
-            raise Permanent(f"{problem}: {error}", code="range") from None
+            raise Permanent(
+                f"the cursor {value!r} does not fit column {self._since.field!r}: {error}", code="range"
+            ) from None

@@ -117,9 +117,9 @@ class DestinationTable:
             or self.own.owner not in ("", name_main_task(task))
             or self.name.lower().startswith(INTERNAL_PREFIX)
         ):
-            problem = f"table {self.name!r} belongs to another task or has rows from elsewhere"
             raise Permanent(
-                f"{problem}, so {self._context.scope.noun}s cannot write there; choose another table",
+                f"table {self.name!r} belongs to another task or has rows from elsewhere, "
+                f"so {self._context.scope.noun}s cannot write there; choose another table",
                 code="table-taken",
             )
         self.own.owner = owner

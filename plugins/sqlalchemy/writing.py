@@ -227,8 +227,11 @@ class Writer:
             raise Permanent(f"the name {table!r} has more than {limit} bytes; set a shorter `table`", code="options")
         for name in fields:
             if not 0 < len(name.encode()) <= limit or name != name.rstrip():
-                problem = f"a column's name has 1 to {limit} bytes and no space at its end, unlike the field {name!r}"
-                raise Permanent(f"{problem}; {remedy}", code="column")
+                raise Permanent(
+                    f"a column's name has 1 to {limit} bytes and no space at its end, unlike the field {name!r}; "
+                    f"{remedy}",
+                    code="column",
+                )
             if sum(other.lower() == name.lower() for other in fields) > 1:
                 raise Permanent(f"the field {name!r} differs from another only in case; {remedy}", code="column")
 

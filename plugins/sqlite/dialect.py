@@ -164,8 +164,11 @@ class Sqlite(Database):
             except sqlite3.DatabaseError as error:
                 if not re.match("not authorized|authorization denied", str(error)):
                     raise
-                reason = "a step cannot use ATTACH, VACUUM INTO, extensions or most PRAGMA statements"
-                raise Permanent(f"{self.label}: {error}; {reason}", code="permission") from None
+                raise Permanent(
+                    f"{self.label}: {error}; "
+                    "a step cannot use ATTACH, VACUUM INTO, extensions or most PRAGMA statements",
+                    code="permission",
+                ) from None
             return not db.in_transaction
 
         return await self.run_in_thread(execute_statements)
@@ -292,8 +295,10 @@ class Sqlite(Database):
         if code.startswith("SQLITE_FULL"):
             return Retryable(f"{text}; free some space", code="disk-full")
         if code == "SQLITE_INTERRUPT":
-            remedy = "raise timeout, or create an index on the columns of key and range"
-            return Permanent(f"{text} after {self._timeout:g} s; {remedy}", code="timeout")
+            return Permanent(
+                f"{text} after {self._timeout:g} s; raise timeout, or create an index on the columns of key and range",
+                code="timeout",
+            )
         if code == "SQLITE_TOOBIG":
             return Permanent(f"{self.label}: a row is longer than {MAX_ROW_BYTES} bytes", code="refused")
         if isinstance(error, sqlite3.IntegrityError):

@@ -106,5 +106,10 @@ def _replace_literals(sql: str, edits: Mapping[tuple[int, int], str]) -> str:
 
 
 def _report_question_mark(subject: str, place: str) -> Finding:
-    message = f'the source shows "?" in {place}, as it does for an emoji, and the sink would get the question mark'
-    return Finding("loss", "emoji", subject, message, "if an emoji is meant, correct it in the sink afterwards")
+    return Finding(
+        "loss",
+        "emoji",
+        subject,
+        f'the source shows "?" in {place}, as it does for an emoji, and the sink would get the question mark',
+        "if an emoji is meant, correct it in the sink afterwards",
+    )

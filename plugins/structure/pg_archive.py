@@ -41,8 +41,11 @@ def read_archive(archive: bytes) -> Iterator[DumpEntry]:
     for _ in range(reader.read_integer()):
         entry = reader.read_entry()
         if entry.type == "STDSTRINGS" and not entry.sql.endswith("'on'"):  # the sink would end its literals elsewhere
-            remedy = "turn that setting on for the source's user"
-            raise Permanent("pg_dump has run without standard_conforming_strings", code="pg_dump", remedy=remedy)
+            raise Permanent(
+                "pg_dump has run without standard_conforming_strings",
+                code="pg_dump",
+                remedy="turn that setting on for the source's user",
+            )
         is_about_database = entry.type in ("COMMENT", "SECURITY LABEL") and entry.name.startswith("DATABASE ")
         has_statement = any(line and not line.startswith("--") for line in entry.sql.splitlines())
         if has_statement and entry.type not in _NO_OBJECTS and not is_about_database:
@@ -59,8 +62,11 @@ class _ArchiveReader:
         major, minor, _, self._integer_size, self._offset_size, _ = self._read_bytes(6)
         self._format = (major, minor)
         if magic != b"PGDMP" or not _OLDEST_FORMAT <= self._format <= _NEWEST_FORMAT:
-            remedy = "upgrade collect-node, or put pg_dump 18 or an older one first on PATH"
-            raise Permanent(f"pg_dump writes the unknown archive format {major}.{minor}", code="pg_dump", remedy=remedy)
+            raise Permanent(
+                f"pg_dump writes the unknown archive format {major}.{minor}",
+                code="pg_dump",
+                remedy="upgrade collect-node, or put pg_dump 18 or an older one first on PATH",
+            )
         self._read_bytes(1 if self._format >= (1, 15) else 1 + self._integer_size)  # the compression
         self._read_bytes(7 * (1 + self._integer_size))  # the time
         self._skip_texts(3)  # the database, and the versions of the server and of pg_dump

@@ -70,8 +70,11 @@ def _list_programs() -> list[str]:
 def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, str]:
     """Let libpq connect as we do. The password stays off the command line, where other users could read it."""
     if settings.route.tunnel:
-        remedy = "forward a local port with `ssh -L`, and name that port in the URL"
-        raise Permanent("pg_dump cannot use the connection's SSH tunnel", code="pg_dump", remedy=remedy)
+        raise Permanent(
+            "pg_dump cannot use the connection's SSH tunnel",
+            code="pg_dump",
+            remedy="forward a local port with `ssh -L`, and name that port in the URL",
+        )
     url = settings.url
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     environment |= {

@@ -95,8 +95,12 @@ class _Planner:
         if not int(is_explicit):  # the server would add defaults of its own
             self._settings += ", explicit_defaults_for_timestamp = 1"
         if collation != sink_collation:
-            message = f"tables that are created later get the collation {sink_collation}, not {collation}"
-            self._add_note("collation", "", message, "change it with ALTER DATABASE")
+            self._add_note(
+                "collation",
+                "",
+                f"tables that are created later get the collation {sink_collation}, not {collation}",
+                "change it with ALTER DATABASE",
+            )
 
     def _add_note(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
         if (note := Finding("note", kind, subject, message, remedy)) not in self.plan.findings:

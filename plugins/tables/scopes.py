@@ -21,15 +21,20 @@ def name_shared_owner(task: str) -> str:
 
 
 def build_missing_column_error(table: str, scope: Scope) -> Permanent:
-    remedy = "choose another table, or add that column and put it first in the primary key"
-    problem = f"table {table!r} has no text column {scope.column}, so {scope.noun}s cannot write there"
-    return Permanent(f"{problem}; {remedy}", code="table-taken")
+    return Permanent(
+        f"table {table!r} has no text column {scope.column}, so {scope.noun}s cannot write there; "
+        "choose another table, or add that column and put it first in the primary key",
+        code="table-taken",
+    )
 
 
 def build_lost_rows_error(table: str, noun: str, refresh: Rerun) -> Permanent:
     """Another scope may have created a dropped table again, so a mirror must look for its own rows."""
-    problem = f"table {table!r} was dropped or emptied, so the copy of this {noun} is incomplete"
-    return Permanent(problem, code="sink-behind", remedy=("to load it again, ", refresh))
+    return Permanent(
+        f"table {table!r} was dropped or emptied, so the copy of this {noun} is incomplete",
+        code="sink-behind",
+        remedy=("to load it again, ", refresh),
+    )
 
 
 def build_collation_error(table: str, scope: Scope) -> Permanent:

@@ -67,8 +67,11 @@ class ArrowBatch:
             target = widen_for_values(target, [values[index] for index in misfits])
             converted, misfits = _convert_values(values, target)
         for index, reason in misfits.items():
-            remedy = "cast the field with `types` of the transform `fields`"
-            self._errors.setdefault(index, f"{field.name}: the value does not fit into {target}: {reason}; {remedy}")
+            self._errors.setdefault(
+                index,
+                f"{field.name}: the value does not fit into {target}: {reason}; "
+                "cast the field with `types` of the transform `fields`",
+            )
         return arrow.build_array(converted, target)
 
     def _parse_numbers(self, name: str, column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:

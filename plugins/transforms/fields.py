@@ -158,8 +158,11 @@ class FieldsOptions(PluginOptions, kw_only=True):
                 self._check_old_name(option, name)
         kinds = {name: self._parse_type(name).kind for name in self.types}
         if untyped := [name for name in self.formats if kinds.get(name) not in LAYOUT_WORDS]:
-            remedy = f'types = {{ {untyped[0]} = "date" }}, or another type'
-            raise InvalidOption("formats", f"{untyped[0]!r} has no type with a format", remedy=remedy)
+            raise InvalidOption(
+                "formats",
+                f"{untyped[0]!r} has no type with a format",
+                remedy=f'types = {{ {untyped[0]} = "date" }}, or another type',
+            )
         if ("hash" in self.mask.values()) != bool(self.mask_key):
             problem = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
             raise InvalidOption("mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }')
@@ -254,8 +257,12 @@ class FieldsOptions(PluginOptions, kw_only=True):
     def _check_constants(self) -> None:
         for name, value in self.set.items():
             if isinstance(value, str) and value not in _RUN_VALUES and (match := _PLACEHOLDER.search(value)):
-                allowed = "{load_time} or {run}, as the whole value"
-                raise InvalidOption("set", f"the placeholder {match[0]} is not filled in", allowed=allowed, key=name)
+                raise InvalidOption(
+                    "set",
+                    f"the placeholder {match[0]} is not filled in",
+                    allowed="{load_time} or {run}, as the whole value",
+                    key=name,
+                )
 
     def _check_new_names(self) -> None:
         taken = {*self.set, *self.compute}

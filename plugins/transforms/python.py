@@ -133,8 +133,11 @@ class PythonTransform(Transform[PythonOptions]):
         """Return the key of the function's thread, and the call that loads the function there."""
         reference = self.options.function
         if (folder := self.context.functions.get(reference)) is None:
-            remedy = "add it to [exec] functions in node.toml, and restart the node"
-            raise Retryable(f"this node does not allow the function {reference!r}; {remedy}", code="permission")
+            raise Retryable(
+                f"this node does not allow the function {reference!r}; "
+                "add it to [exec] functions in node.toml, and restart the node",
+                code="permission",
+            )
         if reference.startswith(CALLER):
             return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
         code = FunctionCode(reference, folder)
@@ -193,13 +196,19 @@ class PythonTransform(Transform[PythonOptions]):
             own = self.context.task_key
             keys = [repr([row[name] for name in own]) for row in rows if own and row.keys() >= set(own)]
             if len(set(keys)) < len(keys):
-                problem = f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row"
-                raise Permanent(f"{problem}, so only one would be stored; {SET_KEY} {_OWN_KEY}", code="key")
+                raise Permanent(
+                    f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row, "
+                    f"so only one would be stored; {SET_KEY} {_OWN_KEY}",
+                    code="key",
+                )
 
     def _give_up_key(self, reason: str) -> None:
         if self.context.needs_source_key:
-            problem = f"{self._function.name} {reason}, by which the sink updates its rows"
-            raise Permanent(f"{problem}; leave the key as it is, or {SET_KEY} {_OWN_KEY}", code="key")
+            raise Permanent(
+                f"{self._function.name} {reason}, by which the sink updates its rows; "
+                f"leave the key as it is, or {SET_KEY} {_OWN_KEY}",
+                code="key",
+            )
         self._has_lost_key = True
 
     def _apply_to_table(self, batch: Batch) -> Batch:

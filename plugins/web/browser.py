@@ -376,8 +376,11 @@ class _Tab:
         elif login and response.status in (401, 403):
             self._outcome = response._replace(url=self._document.url)
         elif response.status >= 400 and request.resource_type != "stylesheet":
-            text = f"pages such as {self._document.url} may be incomplete: {url.partition('?')[0]} answers"
-            self._browser.warn_once(f"status {response.status}", f"{text} {response.status}")
+            self._browser.warn_once(
+                f"status {response.status}",
+                f"pages such as {self._document.url} may be incomplete: {url.partition('?')[0]} answers "
+                f"{response.status}",
+            )
 
     def _is_login_page(self, url: str) -> bool:
         form = self._options.login.url.partition("?")[0] if self._options.login else None
@@ -422,15 +425,19 @@ class _Tab:
         return f".{host}".endswith(f".{parent if is_domain else own.removeprefix('www.')}")
 
     def _warn_of_stream(self) -> None:
-        text = f"pages such as {self._document.url} may be incomplete: WebSockets and server-sent events do not work"
-        self._browser.warn_once("stream", text)
+        self._browser.warn_once(
+            "stream",
+            f"pages such as {self._document.url} may be incomplete: WebSockets and server-sent events do not work",
+        )
 
     def _note_failure(self, url: str, error: CollectError) -> None:
         if (self._is_own(url) and error.code not in ("robots", "network")) or error.code == "secret":
             self._failure = error
         else:
-            text = f"pages may be incomplete, because the browser could not load all that they ask for: {error}"
-            self._browser.warn_once(f"{error.code} {self._is_own(url)}", text)
+            self._browser.warn_once(
+                f"{error.code} {self._is_own(url)}",
+                f"pages may be incomplete, because the browser could not load all that they ask for: {error}",
+            )
 
 
 def _find_frame_url(frame: "Frame | None") -> str | None:

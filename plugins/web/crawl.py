@@ -485,8 +485,10 @@ class _Crawl:
             and visit.url not in self._seeds
             and _is_page_refused(await self._visitor.fetch_page(self._seeds[0], start=False))
         ):
-            problem = f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers"
-            raise Retryable(problem, code="refused")
+            raise Retryable(
+                f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers",
+                code="refused",
+            )
         return outcome
 
     async def _handle_outcome(self, visit: _Visit, outcome: VisitOutcome) -> None:

@@ -199,8 +199,11 @@ class ItemRecorder:
         if not self.is_incremental:
             return record
         if CHANGE in record:
-            problem = f"an item has a field {CHANGE}, which an incremental task needs for the kind of a change"
-            raise Permanent(f"{problem}; select the value under another name in `fields`", code="column")
+            raise Permanent(
+                f"an item has a field {CHANGE}, which an incremental task needs for the kind of a change; "
+                "select the value under another name in `fields`",
+                code="column",
+            )
         if (old := self.before.get(key)) is not None and old.digest == state.digest:
             return None
         change = "update" if old and (old.filled or old.digest) else "insert"
@@ -229,8 +232,10 @@ class ItemRecorder:
         try:
             return kind.convert_field(value)
         except ValueError as error:
-            remedy = "use regex, format or decimal_separator, or change the type"
-            raise ValueError(f"{name} = {value!r:.80} is not of type {kind.item}: {error}; {remedy}") from None
+            raise ValueError(
+                f"{name} = {value!r:.80} is not of type {kind.item}: {error}; "
+                "use regex, format or decimal_separator, or change the type"
+            ) from None
 
     def list_vanished_items(self) -> dict[str, ItemState]:
         items = self._frontier.items

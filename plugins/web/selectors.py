@@ -104,8 +104,11 @@ def check_selector(option: str, selector: AnySelector, name: str = "") -> None:
         if part.xpath:
             require_package(option, "lxml", "web")
         if fault := _find_fault(part):
-            allowed = '"h1", "a.next@href", "//h1", ["li"] or { css = ".price", type = "decimal" }'
-            raise InvalidOption(option, f"{name}: {fault}" if name else fault, allowed=allowed)
+            raise InvalidOption(
+                option,
+                f"{name}: {fault}" if name else fault,
+                allowed='"h1", "a.next@href", "//h1", ["li"] or { css = ".price", type = "decimal" }',
+            )
 
 
 def _find_fault(selector: FieldSelector) -> str:

@@ -218,8 +218,10 @@ def list_connections(
     connections = call_mesh(endpoint, lambda client: client.list_connections(tenant=tenant))
     print_items(connections, _build_row, output)
     if own := sorted(local.read_local_connections().keys() - {info.name for info in connections}):
-        remedy = "`collect connections add NAME` sends one to the mesh"
-        print(f"only in your own file: {', '.join(own)}; {remedy}", file=sys.stderr)
+        print(
+            f"only in your own file: {', '.join(own)}; `collect connections add NAME` sends one to the mesh",
+            file=sys.stderr,
+        )
 
 
 def _build_row(info: ConnectionInfo) -> dict[str, Any]:
@@ -290,8 +292,10 @@ def _probe_connection(
             return await client.test_connection(name, tenant=tenant, streams=streams, schema=schema)
         except ProblemError as error:
             if error.problem.status == 404 and name in local.read_local_connections():
-                remedy = f"add --local, or send it to the mesh with `collect connections add {name}`"
-                raise CommandError(f"the connection {name} is only in your own file; {remedy}") from None
+                raise CommandError(
+                    f"the connection {name} is only in your own file; "
+                    f"add --local, or send it to the mesh with `collect connections add {name}`"
+                ) from None
             if error.problem.status == 422:
                 raise CommandError(sanitize_text(error.problem.detail)) from None
             raise

@@ -119,8 +119,9 @@ class TableComparer:
                     target = stored.get(sink.fold_case(field.name))
                     change = target and choose_value_change(source, sink, field, target)
                     if change and _has_changed_value(_list_values(batch, field.name), change):
-                        message = f"the source has {change.problem}"
-                        self._add_caveat(change.kind, f"{name}.{field.name}", message, change.remedy)
+                        self._add_caveat(
+                            change.kind, f"{name}.{field.name}", f"the source has {change.problem}", change.remedy
+                        )
                 yield batch
 
     def _add_caveat(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
@@ -156,8 +157,13 @@ def _spell_source_key(key: Record, fields: Mapping[str, Field]) -> Record:
 def report_difference(table: str, result: ComparisonResult) -> Finding:
     """Describe a table that is not equal."""
     if result.missing_columns:
-        message = f"the sink has no column {', '.join(result.missing_columns)}"
-        return Finding("obstacle", "rows", table, message, "give the migration up with --give-up, and begin again")
+        return Finding(
+            "obstacle",
+            "rows",
+            table,
+            f"the sink has no column {', '.join(result.missing_columns)}",
+            "give the migration up with --give-up, and begin again",
+        )
     counts = ", ".join(f"{count:,} {kind}" for kind, count in result.counts.items())
     examples = "; ".join(map(_describe_row, result.differences[:SHOWN_ROWS]))
     return Finding("obstacle", "rows", table, f"the rows differ ({counts}), such as {examples}", RELOAD_REMEDY)

@@ -108,8 +108,13 @@ def _find_invalid_names(sink: Database, tables: Sequence[TablePair]) -> Iterator
         names += [f"the column {name!r}" for name in table.columns if not is_column_name(name)]
         if names:
             rule = f"a name must consist of printable characters, and must not begin with {INTERNAL_PREFIX}"
-            message = f"{' and '.join(names)} cannot be loaded: {rule}"
-            yield Finding("obstacle", "name", table.source, message, f"rename it for the migration, or {LEAVE_OUT}")
+            yield Finding(
+                "obstacle",
+                "name",
+                table.source,
+                f"{' and '.join(names)} cannot be loaded: {rule}",
+                f"rename it for the migration, or {LEAVE_OUT}",
+            )
 
 
 async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:

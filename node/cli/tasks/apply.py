@@ -113,8 +113,10 @@ def _list_named_tasks(specs: Specs) -> Specs:
     labels: dict[tuple[str, str], str] = {}
     for label, spec in specs:
         if not isinstance(spec.get("name"), str):
-            remedy = "add one, or begin the name of a file that is not a task with _"
-            raise UsageError(f"{label}: the task has no name, so it cannot be found again; {remedy}")
+            raise UsageError(
+                f"{label}: the task has no name, so it cannot be found again; "
+                "add one, or begin the name of a file that is not a task with _"
+            )
         if (first := labels.setdefault(_identify_task(spec), label)) != label:
             raise UsageError(sanitize_text(f"{first} and {label} both define the task {spec['name']}; rename one"))
     return [task for label, spec in specs for task in expand_sinks(label, spec)]

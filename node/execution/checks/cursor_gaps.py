@@ -54,8 +54,12 @@ def warn_of_added_columns(plugins: JobPlugins) -> None:
 
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
     if facts.job.cursor is not None:
-        problem = "all parents share one cursor, so the older records of a new parent are left out"
-        _warn_of_gap(facts, notices, problem, f"; to copy them, {_suggest_reload(facts)}")
+        _warn_of_gap(
+            facts,
+            notices,
+            "all parents share one cursor, so the older records of a new parent are left out",
+            f"; to copy them, {_suggest_reload(facts)}",
+        )
 
 
 def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str, remedy: str = "") -> None:

@@ -6,5 +6,8 @@ from node.execution.checks.subjects import PlannedRun
 
 def check_sample_parts(run: PlannedRun) -> None:
     if run.plugins.facts.spec.limit and len(run.shards) > 1:
-        message = f"--limit needs a source that can be read in one part, but this one has {len(run.shards):,}"
-        raise Permanent(f"{message}; select fewer rows with its own options", code="options")
+        raise Permanent(
+            f"--limit needs a source that can be read in one part, but this one has {len(run.shards):,}; "
+            "select fewer rows with its own options",
+            code="options",
+        )

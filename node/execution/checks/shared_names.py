@@ -122,15 +122,19 @@ class _NameSearch:
         binder = self._binder
         for name in filter(None, (names.stream for names in binder.transforms)):
             if name not in tables:
-                message = f"has no table {name!r}, which stream of a transform names; {suggest_name(name, tables)}"
-                raise Permanent(message, code="options")
+                raise Permanent(
+                    f"has no table {name!r}, which stream of a transform names; {suggest_name(name, tables)}",
+                    code="options",
+                )
             binder.record_match(_TABLES, name)
         for pattern in self._list_hiding_patterns():
             if any(matches_name(pattern, name) for name in tables):
                 binder.record_match(_TABLES, pattern)
             elif not binder.is_bound(_TABLES, pattern):
-                message = f"no table matches {pattern!r}, whose fields [streams] hides; {suggest_name(pattern, tables)}"
-                raise Permanent(message, code="options")
+                raise Permanent(
+                    f"no table matches {pattern!r}, whose fields [streams] hides; {suggest_name(pattern, tables)}",
+                    code="options",
+                )
 
     def _find_unbound_uses(self, tables: Sequence[str]) -> dict[tuple[str, str], list[tuple[str, FieldUse]]]:
         """Map each option and name that has matched in none of these tables to its uses, with their tables."""

@@ -263,10 +263,10 @@ class NameBinder:
         for names in self.transforms:
             if names.stream not in ("", stream) and not self.has_several_streams:
                 actual = f"is called {stream!r}" if stream else "has no name"
-                message = (
-                    f"stream names {names.stream!r}, but the only stream of the source {actual}; remove the option"
+                raise Permanent(
+                    f"stream names {names.stream!r}, but the only stream of the source {actual}; remove the option",
+                    code="options",
                 )
-                raise Permanent(message, code="options")
 
     def bind_fields(self, stream: str, step: int, source: Batch, batch: Batch, transform: Transform | None) -> None:
         """Raise Permanent if a name of a step has no match.
@@ -302,8 +302,11 @@ class NameBinder:
             hidden = {use.name for use in (*names.optional_masks, *names.uses) if use.option in ("mask", "drop")}
             for field in list_batch_fields(batch):
                 if field not in hidden and (use := uses.get(field.casefold())):
-                    message = f"{use.option} names {use.name!r}, but the field is spelt {field!r}; name both spellings"
-                    raise Permanent(message, code="field", fault=Fault(column=use.name))
+                    raise Permanent(
+                        f"{use.option} names {use.name!r}, but the field is spelt {field!r}; name both spellings",
+                        code="field",
+                        fault=Fault(column=use.name),
+                    )
 
     def bind_field(self, stream: str, use: FieldUse, fields: Collection[str]) -> None:
         """Record that a name is among these fields, or raise Permanent if the stream needs it."""
@@ -462,8 +465,11 @@ class NameBinder:
         held = self.found.held_back.get(stream, ())
         subject = f"new columns of {stream!r}" if stream else "new columns"
         if (unreported := [name for name in new if name not in held]) and len(held) < MAX_NEW_FIELDS:
-            text = f"{subject} are held back: {_format_names(unreported)}"
-            self._report_held({stream: unreported[:MAX_NEW_FIELDS]}, text, "mask or drop them")
+            self._report_held(
+                {stream: unreported[:MAX_NEW_FIELDS]},
+                f"{subject} are held back: {_format_names(unreported)}",
+                "mask or drop them",
+            )
         if not self._source.replayable or not set(new).isdisjoint(batch.schema.key):
             reason = "they are part of the key" if self._source.replayable else "the source gives each record only once"
             raise Permanent(

@@ -141,8 +141,11 @@ class JobCredentials:
                 code="connection",
             )
         if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
-            remedy = f"start a new run with `{self._facts.suggest_rerun('run').command}`"
-            raise Permanent(f"the connection {info.name!r} was changed during this run; {remedy}", code="connection")
+            raise Permanent(
+                f"the connection {info.name!r} was changed during this run; "
+                f"start a new run with `{self._facts.suggest_rerun('run').command}`",
+                code="connection",
+            )
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)
             return connections.add_credentials(bound, connection, name_secret), credentials

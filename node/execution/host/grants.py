@@ -58,8 +58,9 @@ class Grants:
         info = connection.info
         section = self._sections.get(name)
         if problem := _find_refusal(connection, name, section):
-            text = f"the connection {info.name!r} may not use the credentials {name!r}: {problem}"
-            raise Permanent(text, code="permission")
+            raise Permanent(
+                f"the connection {info.name!r} may not use the credentials {name!r}: {problem}", code="permission"
+            )
         assert section is not None
         is_bucket = get_store_option(info.url) == "s3"
         key = name, make_connection_key(info.tenant, info.name), is_bucket

@@ -66,8 +66,11 @@ class PluginHost:
         if job.policy is None and job.tenant == UPSTREAM:
             raise Permanent("this node is no longer a site, so it does not run the tasks of a main mesh", code="tenant")
         if job.policy is None or self.sandboxes is None:
-            remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
-            raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
+            raise Retryable(
+                f"this node does not know the tenant {job.tenant}; "
+                f"if it was deleted, run `collect tenant create {job.tenant}`",
+                code="tenant",
+            )
         if problem := find_isolation_problem():
             raise Permanent(problem, code="tenant")
         roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)

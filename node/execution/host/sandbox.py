@@ -39,8 +39,11 @@ class TenantRules(NetworkRules):
 
     def check_address(self, host: str, address: str) -> None:
         if is_metadata_address(address):
-            problem = f"host {host!r} has the address {address}, which is {METADATA_ADDRESS}"
-            raise Permanent(f"{problem}; no task of a tenant may reach it", code="network")
+            raise Permanent(
+                f"host {host!r} has the address {address}, which is {METADATA_ADDRESS}; "
+                "no task of a tenant may reach it",
+                code="network",
+            )
         self._node.check_address(host, address)
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
@@ -123,8 +126,11 @@ class ConnectionRules(NetworkRules):
         if self._base is None or not (folder := self._base.path.rstrip("/")):
             return
         if not f"{url.path}/".startswith(f"{folder}/") or has_parent_segment(url.raw_path):
-            problem = f"url: the path {url.path[:200]!r} lies outside the connection, which is {self._base}"
-            raise Permanent(f"{problem}; use a connection whose URL covers it", code="url")
+            raise Permanent(
+                f"url: the path {url.path[:200]!r} lies outside the connection, which is {self._base}; "
+                "use a connection whose URL covers it",
+                code="url",
+            )
 
     def check_address(self, host: str, address: str) -> None:
         self._usual.check_address(host, address)

@@ -123,8 +123,10 @@ class Secrets:
         """Return a connection. Raises Retryable (code "secret") if this node does not have it."""
         with contextlib.suppress(msgspec.DecodeError):
             return msgspec.json.decode(self.read_value(make_connection_key(tenant, name)) or "", type=Connection)
-        remedy = "`collect connections list` shows which nodes have it"
-        raise Retryable(f"this node does not have the connection {name!r}; {remedy}", code="secret")
+        raise Retryable(
+            f"this node does not have the connection {name!r}; `collect connections list` shows which nodes have it",
+            code="secret",
+        )
 
     def list_connections(self) -> dict[str, ConnectionInfo]:
         """Return the connections in the environment, by their keys. The catalog of the mesh has all others."""

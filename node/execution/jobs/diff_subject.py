@@ -80,8 +80,10 @@ class Subject:
         """Raise Permanent unless the stream has been copied."""
         names = self.task.names
         if names and self.stream and self.stream in names.held_back and self.stream not in names.columns:
-            reason = "it is new and held back, because the task hides fields; copy it with --accept-new, or skip it"
-            raise Permanent(reason, code="not-comparable")
+            raise Permanent(
+                "it is new and held back, because the task hides fields; copy it with --accept-new, or skip it",
+                code="not-comparable",
+            )
         if self.build_plugins().facts.captures_changes:
             await self.require_live_table()
             return
@@ -119,8 +121,10 @@ class Subject:
         """Wait until the copy has the changes from before this time, if the task can run. Raises Permanent."""
         await self._wait_for_task(lambda: self.synced_at >= moment, CATCH_UP_SECONDS)
         if self.synced_at < moment and self.can_catch_up:
-            reason = "the task has not caught up with its source, so rows may still be on their way; see `collect why`"
-            raise Permanent(reason, code="not-comparable")
+            raise Permanent(
+                "the task has not caught up with its source, so rows may still be on their way; see `collect why`",
+                code="not-comparable",
+            )
         await self.require_live_table()
 
     async def _wait_for_task(self, is_done: Callable[[], bool], seconds: float) -> None:

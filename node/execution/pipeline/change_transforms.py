@@ -208,8 +208,10 @@ class TableTransforms(TracedTransforms):
         table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
         if (self._mirrors or self._publishes) and self._source_key and not key:
-            remedy = f"{SET_KEY} to the fields that identify a row after the transforms"
-            raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
+            raise Permanent(
+                f"table {rows.stream}: {obstacle}; {SET_KEY} to the fields that identify a row after the transforms",
+                code="key",
+            )
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
         return tuple(
             spellings.get(name.casefold(), name) for name in self._plugins.facts.drop_site_field(key, rows.stream)

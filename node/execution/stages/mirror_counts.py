@@ -219,5 +219,6 @@ class MirrorCounts:
         return problem
 
     def _warn_of_deletion(self, table: str, deletion: str) -> None:
-        remedy = "keep your own rows in another table"
-        self._plugins.notices.warn(f"table {table}: {deletion} that may not have been from this task; {remedy}")
+        self._plugins.notices.warn(
+            f"table {table}: {deletion} that may not have been from this task; keep your own rows in another table"
+        )

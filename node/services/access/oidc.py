@@ -110,8 +110,12 @@ class OidcClient:
     def get_provider(self) -> OidcProvider:
         """Return the provider of the settings. Raises Refused 404."""
         if (provider := self._settings.get(PROVIDER)) is None:
-            remedy = f"use an access token, or have an admin set {PROVIDER.key} with `collect config set`"
-            raise build_refusal(404, "no-provider", f"this mesh has no provider to sign in with; {remedy}")
+            raise build_refusal(
+                404,
+                "no-provider",
+                "this mesh has no provider to sign in with; "
+                f"use an access token, or have an admin set {PROVIDER.key} with `collect config set`",
+            )
         return provider
 
     async def begin_login(self, redirect_uri: str) -> LoginStart:

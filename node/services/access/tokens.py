@@ -82,8 +82,12 @@ class TokenManager:
         The answer is the only place where the token is ever shown. It expires no later than your own token.
         """
         if caller.tenant is not None and len(self._list_token_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
-            detail = f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
-            raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
+            raise build_refusal(
+                409,
+                "too-many-tokens",
+                f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included: "
+                "ask an admin of the mesh for another",
+            )
         _check_token_request(body, caller.tenant)
         token = await self.create_token(
             body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
@@ -189,11 +193,16 @@ class TokenManager:
 def _check_token_request(body: AccessTokenBody, own_tenant: str | None) -> None:
     problems = SpecProblems()
     if not NAME_PATTERN.fullmatch(body.name) or body.name == OWNER.name:
-        allowed = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"
-        problems.add("/name", "is not a valid name for a token", value=body.name[:64], allowed=allowed)
+        problems.add(
+            "/name",
+            "is not a valid name for a token",
+            value=body.name[:64],
+            allowed=f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}",
+        )
     if body.expires is not None and not 1 <= body.expires <= MAX_LIFE:
         problems.add("/expires", f"must be from 1s to {MAX_LIFE // 86_400}d", value=body.expires)
     if own_tenant is not None and body.tenant not in (None, own_tenant):
-        message = f"your token is for the tenant {own_tenant!r}"
-        problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
+        problems.add(
+            "/tenant", f"your token is for the tenant {own_tenant!r}", value=body.tenant, remedy="leave it out"
+        )
     problems.refuse_if_invalid("the access token")

@@ -45,8 +45,9 @@ class AlertRoutes:
         known = alerts.get(name)
         count = sum((alert.tenant, alert.rule) == (tenant, MANUAL) for alert in alerts.values())
         if not known and count >= MAX_PER_TENANT:
-            detail = f"there are {MAX_PER_TENANT} manual alerts; each is forgotten a day after it expires"
-            raise build_refusal(409, "too-many", detail)
+            raise build_refusal(
+                409, "too-many", f"there are {MAX_PER_TENANT} manual alerts; each is forgotten a day after it expires"
+            )
         alert = Alert(
             id=name,
             tenant=tenant,
@@ -76,8 +77,11 @@ class AlertRoutes:
         """End a manual alert."""
         current = self._find_alert(alert, caller)
         if current.rule != MANUAL:
-            remedy = f"`collect alert ack {current.id}` stops its repeats"
-            raise build_refusal(409, "not-manual", f"this alert is resolved when its cause is gone; {remedy}")
+            raise build_refusal(
+                409,
+                "not-manual",
+                f"this alert is resolved when its cause is gone; `collect alert ack {current.id}` stops its repeats",
+            )
         ended = mark_alert_resolved(current, datetime.now(UTC))
         await self.store.alerts.put({ended.id: ended})
         return _redact_status(self.store.build_status(ended), caller)

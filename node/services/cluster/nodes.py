@@ -211,8 +211,7 @@ class NodeControl:
             self._drain.set_draining(draining=order.action == "drain")
         elif self._drain.requested:
             command = f"collect cluster drain {format_node_ref(self._core, self._core.me)} --cancel"
-            detail = f"this node is being drained; {order.action} it after `{command}`"
-            raise build_refusal(409, "draining", detail)
+            raise build_refusal(409, "draining", f"this node is being drained; {order.action} it after `{command}`")
         else:
             self._core.executor.set_paused(paused=order.action == "pause")
         self._host.driver.flush_soon()
@@ -241,9 +240,12 @@ class NodeControl:
             return _build_placeholder_node(voter)
         member = self._core.ownership.members[target]
         if member.state in LIVE:
-            detail = f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten"
-            remedy = f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, target)}`"
-            raise build_refusal(409, "alive", f"{detail}; {remedy}")
+            raise build_refusal(
+                409,
+                "alive",
+                f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten; "
+                f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, target)}`",
+            )
         self._retire_node(target)
         end = read_boottime() + FORGET_TIMEOUT
         while self._core.ownership.members[target].state is MemberState.DEAD and read_boottime() < end:

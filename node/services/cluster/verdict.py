@@ -133,8 +133,12 @@ def _judge_states(tasks: Mapping[str, int], *, is_scanned: bool) -> DataVerdict 
         return DataVerdict("idle", "Checking", "Checking your tasks", _NOT_SCANNED)
     if paused := tasks.get("paused"):
         headline = f"{format_count(paused, 'task is', 'tasks are')} paused"
-        detail = "Paused tasks collect nothing, so their data grows older. No other problem is known."
-        return DataVerdict("paused", f"{format_count(paused, 'task')} paused", headline, detail)
+        return DataVerdict(
+            "paused",
+            f"{format_count(paused, 'task')} paused",
+            headline,
+            "Paused tasks collect nothing, so their data grows older. No other problem is known.",
+        )
     if not any(map(tasks.get, ("running", "pending", "scheduled", "succeeded"))):
         return DataVerdict("idle", "No data yet", "Nothing is being collected", "No task is active.")
     return None

@@ -146,9 +146,14 @@ class Mirror:
         return findings
 
     def _build_finding(self, table: str, mismatch: RowDifference, *, repair: bool) -> Finding:
-        what = f"{self._name}: {mismatch.id} in {table} {mismatch.how}"
         remedy = "" if repair else "collect cluster verify --repair"
-        return Finding(kind="store", task=mismatch.task, what=what, repaired=repair, remedy=remedy)
+        return Finding(
+            kind="store",
+            task=mismatch.task,
+            what=f"{self._name}: {mismatch.id} in {table} {mismatch.how}",
+            repaired=repair,
+            remedy=remedy,
+        )
 
     # ---- what has to be written
 

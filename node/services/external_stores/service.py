@@ -105,8 +105,9 @@ class MirrorService(Service):
         name = call.store
         mirror = self._stores.get(call.store)
         if not isinstance(mirror, Mirror):
-            detail = f"it has no [stores.{name}], so its tasks are missing there; add the section"
-            raise build_refusal(409, "no-store", detail)
+            raise build_refusal(
+                409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section"
+            )
         try:
             async with self._connect_store(name) as store:
                 return MirrorFindings(*await mirror.verify_slots(store, call.after, repair=call.repair))

@@ -83,8 +83,12 @@ class SharedRates:
     def get_rate(self, key: str, task_rate: float | None) -> float:
         """Return the setting, or else the rate of the task. Raises Refused 409."""
         if (rate := self._host.settings.get(RATES, key) or task_rate) is None:
-            remedy = f"add limits.rate, or have an admin set one with `collect config set rates.{key} 50/s`"
-            raise build_refusal(409, "no-rate", f"limits.rate_key {key!r} has no rate; {remedy}")
+            raise build_refusal(
+                409,
+                "no-rate",
+                f"limits.rate_key {key!r} has no rate; "
+                f"add limits.rate, or have an admin set one with `collect config set rates.{key} 50/s`",
+            )
         return rate
 
     @handles

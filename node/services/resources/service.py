@@ -36,8 +36,12 @@ class ResourceService(Service):
                     self._rates.get_rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
                 if not (self.host.registry.find_source(source) or Source).limits_own_rate:
-                    detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"
-                    raise build_refusal(422, "invalid", f"{detail}; use limits.rate instead")
+                    raise build_refusal(
+                        422,
+                        "invalid",
+                        f"limits.rate_key {key!r}: the source {source} does not count its requests; "
+                        "use limits.rate instead",
+                    )
 
     async def collect_metrics(self) -> Iterable[Metric]:
         about = "Requests that this node has allowed for a rate_key."

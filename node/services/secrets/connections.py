@@ -163,8 +163,11 @@ class ConnectionRoutes:
         self._distribution.require_room(caller.tenant, key)
         count = sum(other.tenant == owner for other in known.values())
         if caller.tenant and key not in known and count >= MAX_CONNECTIONS_PER_TENANT:
-            detail = f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first"
-            raise build_refusal(403, "too-many-connections", detail)
+            raise build_refusal(
+                403,
+                "too-many-connections",
+                f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first",
+            )
         return await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
 
     @patch(
@@ -195,13 +198,19 @@ class ConnectionRoutes:
         info = await self.get_connection(name, owner)
         key = make_connection_key(owner, name)
         if caller.tenant and info.granted:
-            detail = "an admin of the whole mesh has added this connection; ask them to change it, or add your own"
-            raise build_refusal(403, "tenant", detail)
+            raise build_refusal(
+                403,
+                "tenant",
+                "an admin of the whole mesh has added this connection; ask them to change it, or add your own",
+            )
         try:
             stored = self._host.secrets.read_connection(owner, name)
         except Retryable:
-            detail = f"this node does not store the connection; ask one that does: {', '.join(info.nodes) or 'none'}"
-            raise build_refusal(409, "no-node", detail) from None
+            raise build_refusal(
+                409,
+                "no-node",
+                f"this node does not store the connection; ask one that does: {', '.join(info.nodes) or 'none'}",
+            ) from None
         with _hide_input():
             changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
             connection = patch_connection(stored, changes, given, self._host.registry)
@@ -275,8 +284,12 @@ class ConnectionRoutes:
         info = await self.get_connection(name, owner)
         key = make_connection_key(owner, name)
         if (tasks := await self._list_dependent_tasks(key)) and not force:
-            remedy = "change or delete them first, or remove it anyway with --force"
-            raise build_refusal(409, "in-use", f"these tasks use the connection {name!r}: {tasks}; {remedy}")
+            raise build_refusal(
+                409,
+                "in-use",
+                f"these tasks use the connection {name!r}: {tasks}; "
+                "change or delete them first, or remove it anyway with --force",
+            )
         record_change(request, info, None)
         change = await self._distribution.publish_change(key, None, info=replace(info, nodes=()))
         warnings = [f"these tasks cannot run until the connection is added again: {tasks}"] if tasks else []

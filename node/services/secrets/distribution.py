@@ -119,8 +119,11 @@ class SecretDistribution:
         """Return the limit for a new value, by default that of the old one. Raises Refused if no such node is alive."""
         nodes = () if ALL_NODES in wanted else tuple(sorted(set(wanted))) or self.get_limit(name)
         if nodes and set(nodes).isdisjoint(live := self._list_live_nodes().values()):
-            detail = f"none of these nodes is alive: {', '.join(nodes)}; the live nodes are {', '.join(sorted(live))}"
-            raise build_refusal(422, "no-node", detail)
+            raise build_refusal(
+                422,
+                "no-node",
+                f"none of these nodes is alive: {', '.join(nodes)}; the live nodes are {', '.join(sorted(live))}",
+            )
         return nodes
 
     def _list_live_nodes(self) -> dict[NodeId, str]:
@@ -134,8 +137,11 @@ class SecretDistribution:
         epoch = self._host.settings.get_tenant_epoch(tenant)
         names = (version.name for version in self.catalog.list_versions() if version.tenant_epoch >= epoch)
         if sum(parse_secret_owner(known) == tenant for known in names) >= MAX_NAMES_PER_TENANT:
-            detail = f"a tenant may use {MAX_NAMES_PER_TENANT} names for secrets and connections: reuse a deleted one"
-            raise build_refusal(403, "too-many-secrets", detail)
+            raise build_refusal(
+                403,
+                "too-many-secrets",
+                f"a tenant may use {MAX_NAMES_PER_TENANT} names for secrets and connections: reuse a deleted one",
+            )
 
     async def publish_change(
         self, name: str, value: SecretValue | None, nodes: tuple[str, ...] = (), info: ConnectionInfo | None = None

@@ -60,11 +60,16 @@ class SecretBody(RequestBody):
 
 def _check_secret_name(name: Annotated[str, _NAME], caller: Caller) -> str:
     if not is_valid_secret_name(name):
-        allowed = "1 to 64 letters, digits, _ . -, not beginning with . or - and not ending in .hosts or __HOSTS"
-        raise build_parameter_error("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
+        raise build_parameter_error(
+            "name",
+            "is not a valid name for a secret",
+            value=name[:64],
+            allowed="1 to 64 letters, digits, _ . -, not beginning with . or - and not ending in .hosts or __HOSTS",
+        )
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
-        detail = f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
-        raise build_refusal(403, "tenant", detail)
+        raise build_refusal(
+            403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
+        )
     return name
 
 
@@ -117,8 +122,9 @@ class SecretService(Service):
         secrets = await self.list_secrets(caller)
         before = next(({"hosts": secret.hosts} for secret in secrets if secret.name == name), None)
         if caller.tenant and before is None and len(secrets) >= MAX_SECRETS_PER_TENANT:
-            detail = f"a tenant may store {MAX_SECRETS_PER_TENANT} secrets: delete one first"
-            raise build_refusal(403, "too-many-secrets", detail)
+            raise build_refusal(
+                403, "too-many-secrets", f"a tenant may store {MAX_SECRETS_PER_TENANT} secrets: delete one first"
+            )
         self._distribution.require_room(caller.tenant, name)
         record_change(request, before, {"hosts": body.hosts, "value": MASK})
         nodes = self._distribution.choose_nodes(name, body.nodes)
@@ -172,9 +178,14 @@ async def _read_secret(request: web.Request) -> SecretBody:
         problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
     for index, host in enumerate(body.hosts or ()):
         if not _is_host_pattern(host):
-            remedy = "give a name or an address without scheme, port and path"
             allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
-            problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
+            problems.add(
+                f"/hosts/{index}",
+                "is not a host",
+                value=host,
+                allowed=allowed,
+                remedy="give a name or an address without scheme, port and path",
+            )
     problems.refuse_if_invalid("the secret")
     return body
 

@@ -254,9 +254,13 @@ def _refuse_tenant_deletion(revision: Revision) -> None:
         pointer = f"/{escape_pointer(key)}"
         is_temporary = revision.until_ms and edit.before == UNSET
         if TENANT_EPOCHS.matches_key(key):
-            remedy = "leave it out"
-            problems.add(pointer, f"records that the tenant {name} was deleted, which cannot be changed", remedy=remedy)
+            problems.add(
+                pointer, f"records that the tenant {name} was deleted, which cannot be changed", remedy="leave it out"
+            )
         elif TENANTS.matches_key(key) and name != DEFAULT and (edit.value == UNSET or is_temporary):
-            remedy = f"use `collect tenant delete {name}`, which also removes what it owns"
-            problems.add(pointer, f"would delete the tenant {name}", remedy=remedy)
+            problems.add(
+                pointer,
+                f"would delete the tenant {name}",
+                remedy=f"use `collect tenant delete {name}`, which also removes what it owns",
+            )
     problems.refuse_if_invalid("the change")

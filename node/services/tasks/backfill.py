@@ -78,6 +78,10 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
     joined = merge_ranges([chosen, *covered], ordering.to_sort_key)
     from_, to = next(part for part in joined if not find_gaps([chosen], [part], ordering.to_sort_key))
     if reader.live_task.recurring and find_gaps([(section.from_, section.to)], [(from_, to)], ordering.to_sort_key):
-        detail = f"the scheduled runs would no longer collect all of {section.from_} to {section.to}"
-        raise build_refusal(409, "range", f"{detail}; choose an interval that leaves no gap in or next to that range")
+        raise build_refusal(
+            409,
+            "range",
+            f"the scheduled runs would no longer collect all of {section.from_} to {section.to}; "
+            "choose an interval that leaves no gap in or next to that range",
+        )
     return msgspec.structs.replace(section, from_=from_, to=to)

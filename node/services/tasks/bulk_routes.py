@@ -231,7 +231,8 @@ async def _read_chunk(request: web.Request, left: float) -> bytes:
 
 def _check_bulk_size(size: int, line_count: int, partial_line: bytes) -> None:
     if size > MAX_BATCH_BYTES or line_count > MAX_LINES:
-        detail = f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
-        raise build_refusal(413, "too-large", detail)
+        raise build_refusal(
+            413, "too-large", f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
+        )
     if len(partial_line) > MAX_LINE_BYTES:
         raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")

@@ -337,8 +337,12 @@ class TaskControls:
         """Change priority, limits or retry. Fields that the body omits keep their values."""
         body, table = await read_typed_body(change.request, PatchBody)
         if body.retry and body.retry.attempts is None and "attempts" in table["retry"]:  # version 3.0.0 cannot read it
-            remedy = "to remove the limit, run `collect task apply` with a file that does not set it"
-            raise build_refusal(422, "invalid", f"retry.attempts must be a number; {remedy}")
+            raise build_refusal(
+                422,
+                "invalid",
+                "retry.attempts must be a number; "
+                "to remove the limit, run `collect task apply` with a file that does not set it",
+            )
         return await self._apply_change(change, "patch", ControlOptions(**extract_given_fields(body, table)))
 
     @delete("/v1/tasks/{id}", **_DESTROY)
@@ -665,8 +669,11 @@ def _command_sites(
     if command.action == "refresh":
         _require_replayable_source(spec, registry)
     if command.action == "reload" and (obstacle := TaskLosses(reader, registry).explain_site_reload_obstacle()):
-        remedy = "--full-refresh replaces the rows of the site"
-        raise build_refusal(409, "no-reload", f"the task cannot be reloaded by key: {obstacle}; {remedy}")
+        raise build_refusal(
+            409,
+            "no-reload",
+            f"the task cannot be reloaded by key: {obstacle}; --full-refresh replaces the rows of the site",
+        )
     if command.action == "refresh" and not options.site:  # the sink may follow its connection to another database
         rebound = msgspec.json.encode(rebind_spec(spec, connections, registry), order="deterministic")
         commands.append(ReplaceSpec(rebound))
@@ -767,8 +774,11 @@ def _start_run(
     may_queue = options.queue and not options.full_refresh  # a full refresh changes the spec under the earlier run
     restarts = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
     if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
-        remedy = "run it again when this run has ended, or use --wait, which queues the new run"
-        raise build_refusal(409, "running", f"the task is {state}; {remedy}")
+        raise build_refusal(
+            409,
+            "running",
+            f"the task is {state}; run it again when this run has ended, or use --wait, which queues the new run",
+        )
     run = name_run("run", reader, run_key)
     commands = list[Command]()
     if options.streams:
@@ -799,8 +809,12 @@ def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, regi
 
 def _require_reloadable(reader: TaskReader, spec: TaskSpec, registry: Registry) -> None:
     if obstacle := TaskLosses(reader, registry).explain_reload_obstacle(spec):
-        remedy = "without --reload, an edit or --full-refresh replaces the copy"
-        raise build_refusal(409, "no-reload", f"the task cannot be reloaded by key: {obstacle}; {remedy}")
+        raise build_refusal(
+            409,
+            "no-reload",
+            f"the task cannot be reloaded by key: {obstacle}; "
+            "without --reload, an edit or --full-refresh replaces the copy",
+        )
 
 
 def _restart_task(
@@ -900,8 +914,11 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
     if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY_BYTES:
         limit = f"at most {MAX_REPLAY_BYTES >> 10} KiB of records can be replayed at once, these are {size >> 10}"
-        remedy = "write them to a file with `collect task errors`, and replay it with `collect task retry --file`"
-        raise build_refusal(413, "too-many-letters", f"{limit}; {remedy}")
+        raise build_refusal(
+            413,
+            "too-many-letters",
+            f"{limit}; write them to a file with `collect task errors`, and replay it with `collect task retry --file`",
+        )
     return letters
 
 
@@ -940,8 +957,12 @@ def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
     if fields is None:
         return record
     if not (isinstance(record, dict) and isinstance(fields, dict)) or record.keys() == {"truncated", "bytes"}:
-        detail = f"`set` and the record of {correction['id']} must both have fields"
-        raise build_refusal(409, "letter", f"{detail}; send the whole corrected `record` instead")
+        raise build_refusal(
+            409,
+            "letter",
+            f"`set` and the record of {correction['id']} must both have fields; "
+            "send the whole corrected `record` instead",
+        )
     return record | fields
 
 
@@ -1122,8 +1143,12 @@ def _build_reset_command(
 
 def _require_replayable_source(spec: TaskSpec, registry: Registry) -> None:
     if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
-        detail = "the source gives each record only once, so the task cannot collect everything again"
-        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+        raise build_refusal(
+            409,
+            "no-state",
+            "the source gives each record only once, so the task cannot collect everything again; "
+            "--accept-sink continues with the sink as it is",
+        )
 
 
 def _build_next_generation(reader: TaskReader, spec: TaskSpec) -> ReplaceSpec:
@@ -1148,6 +1173,7 @@ def _normalize_cursor(before: Any, cursor: Any, *, is_hidden: bool) -> Any:
     new = ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None or is_hidden else f", such as {ordering.unwrap_cursor(before)!r}"
-        detail = f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
-        raise build_refusal(409, "cursor", detail)
+        raise build_refusal(
+            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
+        )
     return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

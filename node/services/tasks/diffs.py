@@ -174,8 +174,12 @@ class TaskDiffs:
         companion = find_companion(store, task, REQUESTED)
         if companion is None or not _find_started_run(companion, call.key):
             if companion is not None and companion.get_state()[0] not in TERMINAL:
-                remedy = f"wait until it has ended, or run `collect task cancel {companion.id}`"
-                raise build_refusal(409, "running", f"another comparison of the task is running; {remedy}")
+                raise build_refusal(
+                    409,
+                    "running",
+                    "another comparison of the task is running; "
+                    f"wait until it has ended, or run `collect task cancel {companion.id}`",
+                )
             if comparison.repair and companion is not None:
                 require_confirmation(_list_known_losses(task, companion, comparison), confirmed=comparison.confirmed)
             named = msgspec.structs.replace(comparison, name=task.group.name)

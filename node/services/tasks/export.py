@@ -129,8 +129,9 @@ async def stream_export(
     sink = next((sink for sink in sinks if registry.locate_output(sink)), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"
-        detail = f"no sink of this task writes files below a root; read its result {where}"
-        raise build_refusal(409, "not-a-file", detail)
+        raise build_refusal(
+            409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}"
+        )
     if (output := registry.locate_output(sink)) and output.export_obstacle:
         raise build_refusal(409, "not-one-file", output.export_obstacle)
     nodes = [node.id for node in placement.nodes if node.eligible]

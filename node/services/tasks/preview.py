@@ -203,10 +203,12 @@ class TaskPreviews:
         hints = {STREAM_HINT: call.stream, TABLES_HINT: call.tables}
         job = msgspec.structs.replace(job, hints=hints, sink_nodes=call.sink_nodes)
         if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
-            detail = (
-                f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended"
+            raise build_refusal(
+                429,
+                "busy",
+                f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended",
+                retry_after=5,
             )
-            raise build_refusal(429, "busy", detail, retry_after=5)
         self._running[job.tenant] += 1
         try:
             report = await self._host.run_in_worker(job, KILL_TIMEOUT)

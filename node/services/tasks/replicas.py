@@ -150,8 +150,9 @@ class Replicas:
     def require_node_caught_up(self) -> None:
         """Raise Refused 503 if this node has just started: a task that it does not know may still exist."""
         if not self._health.is_authoritative:
-            detail = "this node is comparing its state with its peers; ask another one"
-            raise build_refusal(503, "comparing", detail, retry_after=1.0)
+            raise build_refusal(
+                503, "comparing", "this node is comparing its state with its peers; ask another one", retry_after=1.0
+            )
 
     async def read_about(self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False) -> R:
         """Find the task, and ask a replica about it. `build_call` gets the task's id."""

@@ -120,8 +120,12 @@ class TaskService(Service):
 
     async def _check_accepting_tasks(self, _tenant: str, _specs: Sequence[bytes]) -> None:
         if reason := self.host.settings.get(REFUSE):
-            remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
-            raise build_refusal(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}", retry_after=10)
+            raise build_refusal(
+                409,
+                "closed",
+                f"the mesh takes no new tasks: {reason}; an admin ends that with `collect config unset {REFUSE.key}`",
+                retry_after=10,
+            )
 
     async def run(self) -> None:
         await asyncio.gather(self._nearest.run(), self.submits.upstream.watch_upstream_tasks())

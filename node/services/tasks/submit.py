@@ -522,16 +522,23 @@ def _refuse_conflict(submission: Submission) -> Refused:
     """
     if submission.name is None:
         return _build_key_reused_error()
-    detail = f"task {submission.name} was submitted with another spec at the same time; read it, and change it with PUT"
-    return build_refusal(409, "other-spec", detail)
+    return build_refusal(
+        409,
+        "other-spec",
+        f"task {submission.name} was submitted with another spec at the same time; read it, and change it with PUT",
+    )
 
 
 def _build_predecessor_error(submission: Submission) -> Refused:
     """Refuse the id of a deleted tenant's task. The new task would inherit its runs, and then be deleted as it was."""
     if submission.name is None:
         return _build_key_reused_error()
-    detail = f"a deleted tenant of the same name had a task {submission.name}, which the mesh has not forgotten yet"
-    return build_refusal(409, "name-taken", f"{detail}; give the task or the tenant another name")
+    return build_refusal(
+        409,
+        "name-taken",
+        f"a deleted tenant of the same name had a task {submission.name}, which the mesh has not forgotten yet; "
+        "give the task or the tenant another name",
+    )
 
 
 def _build_key_reused_error() -> Refused:
@@ -540,9 +547,12 @@ def _build_key_reused_error() -> Refused:
 
 def build_name_taken_error(name: str, *, several: bool) -> Refused:
     """Refuse a name. `several`: the new task has `sinks`, and the existing one does not."""
-    detail = f"task {name} exists, with {'one sink' if several else 'several sinks'}"
-    remedy = f"use another name, or `collect task delete {name}` first, which keeps its rows"
-    return build_refusal(409, "name-taken", f"{detail}; {remedy}")
+    return build_refusal(
+        409,
+        "name-taken",
+        f"task {name} exists, with {'one sink' if several else 'several sinks'}; "
+        f"use another name, or `collect task delete {name}` first, which keeps its rows",
+    )
 
 
 def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
@@ -568,11 +578,13 @@ def _build_other_spec_error(submission: Submission, spec: TaskSpec, submitted: T
         ProblemItem(pointer=pointer, message=f"the task has {_format_value(now)}", value=redact_value(wanted))
         for pointer, (now, wanted) in changes.items()
     ]
-    detail = (
+    return build_refusal(
+        409,
+        "other-spec",
         f"task {submission.name} exists with another spec. If this is a new task, give it another name; to change the "
-        "existing one, use `collect task apply FILE` or PUT"
+        "existing one, use `collect task apply FILE` or PUT",
+        errors=errors,
     )
-    return build_refusal(409, "other-spec", detail, errors=errors)
 
 
 def _format_value(value: Any) -> str:

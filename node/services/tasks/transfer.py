@@ -145,8 +145,9 @@ class HistoryTransfer:
         if history is None:
             raise build_not_found("there is no such task")
         if history.group.count > 1:
-            detail = "the task is stored in bulk with others; cancel it, and submit it to the other mesh"
-            raise build_refusal(409, "bulk", detail)
+            raise build_refusal(
+                409, "bulk", "the task is stored in bulk with others; cancel it, and submit it to the other mesh"
+            )
         if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
             raise build_refusal(409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB")
         return data

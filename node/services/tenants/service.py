@@ -56,8 +56,9 @@ def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
         item.pointer = item.pointer.removeprefix(f"/{name}")
     for key in ("storage", *GRANTS) if name == DEFAULT else ():
         if table.get(key):
-            message = "has no meaning, because the tenant default is not isolated"
-            problems.add(f"/{key}", message, remedy="create another tenant")
+            problems.add(
+                f"/{key}", "has no meaning, because the tenant default is not isolated", remedy="create another tenant"
+            )
     if policy is None or problems.items:
         raise build_validation_error(problems.items, "the tenant")
     return policy
@@ -105,8 +106,9 @@ class TenantService(Service):
         if caller.tenant_epoch < self.host.settings.get_tenant_epoch(own):
             raise build_refusal(403, "tenant", f"your token is for the tenant {own!r}, which was deleted")
         if own is not None and own not in self.host.quotas.tenants:
-            detail = f"your token is for the tenant {own!r}, which does not exist on this node"
-            raise build_refusal(403, "tenant", detail)
+            raise build_refusal(
+                403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node"
+            )
 
     def _list_limits(self) -> Iterator[tuple[str, str, float]]:
         """Yield (tenant, quota, limit) for each quota that is set."""
@@ -200,8 +202,9 @@ class TenantService(Service):
         if tenant == UPSTREAM:
             raise build_refusal(409, "name-taken", f"{tenant} is reserved for the tasks of a site; choose another name")
         if tenant in self.host.quotas.tenants:
-            detail = f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
-            raise build_refusal(409, "name-taken", detail)
+            raise build_refusal(
+                409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
+            )
         created = await self._store_policy(tenant, table, caller.name)
         record_change(request, None, created.policy)
         return created
@@ -245,8 +248,16 @@ class TenantService(Service):
     def _check_deletion(self, tenant: str) -> None:
         uses = [answer.get_use(tenant) for answer in self._usage.answers.values()]
         if tasks := sum(use.kept for use in uses):
-            remedy = f"delete them first; `collect list --tenant {tenant}` names them"
-            raise build_refusal(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
+            raise build_refusal(
+                409,
+                "has-tasks",
+                f"the tenant {tenant} still has tasks, {tasks:,} in all: "
+                f"delete them first; `collect list --tenant {tenant}` names them",
+            )
         if variables := sorted({variable for use in uses for variable in use.variables}):
-            detail = f"nodes have secrets of the tenant {tenant} in their environment: {', '.join(variables)}"
-            raise build_refusal(409, "environment", f"{detail}; restart them without these variables")
+            raise build_refusal(
+                409,
+                "environment",
+                f"nodes have secrets of the tenant {tenant} in their environment: {', '.join(variables)}; "
+                "restart them without these variables",
+            )

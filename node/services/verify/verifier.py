@@ -180,8 +180,11 @@ class _Verification:
         for node in self._list_unreachable_nodes():
             member = self._core.ownership.members.get(node)
             name = member.meta.name if member else node
-            what = f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
-            yield Finding(kind="unchecked", node=node, what=what)
+            yield Finding(
+                kind="unchecked",
+                node=node,
+                what=f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked",
+            )
         for done, node in enumerate(nodes):
             try:
                 async for line in self._check_node_log(node, done, len(nodes)):

@@ -171,8 +171,11 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
     async def publish(self, run: RunSummary) -> None:
         if not run.complete:
-            reason = "a site publishes a range only as a whole, and some of its shards have failed"
-            raise Permanent(f"{reason}; see why with `collect show` at the site, then retry the task", code="partial")
+            raise Permanent(
+                "a site publishes a range only as a whole, and some of its shards have failed; "
+                "see why with `collect show` at the site, then retry the task",
+                code="partial",
+            )
         await self._call_node(calls.PublishBuffer(self._shard, run.replaces))
 
     async def _call_node(self, call: Call[R]) -> R:

@@ -123,8 +123,9 @@ class DeliveryReceiver:
         except TableError as error:
             raise (self._run.refuse_table(error) if self._run else error) from None
         except _DATA_ERRORS as error:
-            reason = f"it cannot take what the site has sent ({format_plugin_error(error)})"
-            raise Permanent(reason, code="malformed") from None
+            raise Permanent(
+                f"it cannot take what the site has sent ({format_plugin_error(error)})", code="malformed"
+            ) from None
         finally:
             await self._close_run()
             await self._session.flush()
@@ -363,8 +364,11 @@ class _ReceivedRun:
         if continues and self._run.mode == "upsert" and isinstance(sink.plugin, Flushable):
             return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
         if self._weight > MAX_UNCOMMITTED_WEIGHT:
-            remedy = "lower limits.batch_bytes, and run the task with --full-refresh for this site"
-            raise Permanent(f"a commit needs more than {MAX_UNCOMMITTED_WEIGHT:,} bytes; {remedy}", code="malformed")
+            raise Permanent(
+                f"a commit needs more than {MAX_UNCOMMITTED_WEIGHT:,} bytes; "
+                "lower limits.batch_bytes, and run the task with --full-refresh for this site",
+                code="malformed",
+            )
         return False
 
     async def _write_spool(self, spool: Spool, sink: ShardSink) -> None:

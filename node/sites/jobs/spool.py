@@ -30,8 +30,11 @@ class Spool:
         """Raises Permanent if the spool is full."""
         data = self._cipher.encrypt(msgspec.msgpack.encode(write))
         if self._file.tell() + len(data) > MAX_BYTES:
-            reason = f"a transaction of a site may have at most {MAX_BYTES:,} bytes after compression"
-            raise Permanent(f"{reason}; run the task with --full-refresh for this site", code="too-large")
+            raise Permanent(
+                f"a transaction of a site may have at most {MAX_BYTES:,} bytes after compression; "
+                "run the task with --full-refresh for this site",
+                code="too-large",
+            )
         self._file.write(len(data).to_bytes(4) + data)
 
     def iter_writes(self) -> Iterator[Write]:

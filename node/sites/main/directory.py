@@ -72,8 +72,12 @@ def require_caught_up(host: ServiceHost) -> None:
 
 
 def build_revoked_error(site: SiteRecord) -> Refused:
-    remedy = f"to admit it again, run `collect sites add {site.name}` at the main mesh, and use the new token"
-    return build_refusal(401, "site-revoked", f"the site {site.name} was revoked; {remedy}")
+    return build_refusal(
+        401,
+        "site-revoked",
+        f"the site {site.name} was revoked; "
+        f"to admit it again, run `collect sites add {site.name}` at the main mesh, and use the new token",
+    )
 
 
 def build_fenced_error(site: SiteRecord) -> Refused:
@@ -141,8 +145,12 @@ class SiteDirectory:
         site = self.records.find_site(credential.removeprefix(CREDENTIAL_PREFIX).partition(".")[0])
         if site is None or not hmac.compare_digest(site.credential, hash_credential(credential)):
             require_caught_up(self._host)
-            detail = "the main mesh does not know this credential: the site was replaced, or belongs to another mesh"
-            raise build_refusal(401, "site-unknown", f"{detail}; get a new token with `collect sites add NAME`")
+            raise build_refusal(
+                401,
+                "site-unknown",
+                "the main mesh does not know this credential: the site was replaced, or belongs to another mesh; "
+                "get a new token with `collect sites add NAME`",
+            )
         if site.revoked or site.tenant_epoch < self._host.settings.get_tenant_epoch(site.tenant):
             raise build_revoked_error(site)
         return site

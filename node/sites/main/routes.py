@@ -237,11 +237,18 @@ class SiteRoutes:
         elif caller.tenant not in (None, site.tenant):
             raise build_refusal(409, "name-taken", f"the name {site.name!r} is taken: choose another")
         elif site.tenant.endswith(DELETED_SUFFIX) and body.tenant is None:
-            detail = f"the tenant of the site {site.name} was deleted; name its new tenant, as in --tenant default"
-            raise build_refusal(409, "name-taken", detail)
+            raise build_refusal(
+                409,
+                "name-taken",
+                f"the tenant of the site {site.name} was deleted; name its new tenant, as in --tenant default",
+            )
         elif site.is_active and not body.replace:
-            remedy = f"to move it to a new computer, use `collect sites add {site.name} --replace`"
-            raise build_refusal(409, "name-taken", f"the site {site.name} has joined already; {remedy}")
+            raise build_refusal(
+                409,
+                "name-taken",
+                f"the site {site.name} has joined already; "
+                f"to move it to a new computer, use `collect sites add {site.name} --replace`",
+            )
         return site
 
     @patch("/v1/sites/{name}", problems=(404, 503), destroys=True, **_ADMIN)
@@ -286,8 +293,9 @@ def _check_site_body(body: SiteBody, caller: Caller) -> None:
     if body.expires is not None and not 1 <= body.expires <= MAX_LIFE:
         problems.add("/expires", f"must be from 1s to {MAX_LIFE // 86_400}d", value=body.expires)
     if caller.tenant is not None and body.tenant not in (None, "default", caller.tenant):
-        message = f"your token is for the tenant {caller.tenant!r}"
-        problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
+        problems.add(
+            "/tenant", f"your token is for the tenant {caller.tenant!r}", value=body.tenant, remedy="leave it out"
+        )
     try:
         check_urls(body.urls)
     except ValueError as error:

@@ -32,8 +32,12 @@ def check_labels(labels: Mapping[str, str], pointer: str, problems: SpecProblems
         return
     for key, value in labels.items():
         if not (_LABEL.fullmatch(key) and _LABEL.fullmatch(value)):
-            allowed = "for key and value, 1 to 63 letters, digits or . _ / : @ + -"
-            problems.add(f"{pointer}/{escape_pointer(key[:64])}", "is not a valid label", value=value, allowed=allowed)
+            problems.add(
+                f"{pointer}/{escape_pointer(key[:64])}",
+                "is not a valid label",
+                value=value,
+                allowed="for key and value, 1 to 63 letters, digits or . _ / : @ + -",
+            )
 
 
 def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
@@ -50,8 +54,11 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/on_partition", "cannot be used with 'sites', which collect without a link", remedy="remove it")
     policies = [table for table in list_all_transforms(spec) if get_traits(table).limits_fields]
     if any(table.get("new_fields") != "evolve" and not table.get("fields") for table in policies):
-        message = "with 'sites', the transform schema needs `fields`, or a stolen site could add columns anyway"
-        problems.add("/transform", message, remedy='list them, such as fields = ["id", "total"]')
+        problems.add(
+            "/transform",
+            "with 'sites', the transform schema needs `fields`, or a stolen site could add columns anyway",
+            remedy='list them, such as fields = ["id", "total"]',
+        )
 
 
 def check_site_sink(
@@ -66,8 +73,11 @@ def check_site_sink(
     """Refuse a sink with which one site could replace the rows of another."""
     sink = plugins.registry.get_sink_traits(table)
     if ("replace" in sink.modes or sink.mirrors_changes) and not sink.separates_sites:
-        message = f"the sink {table['plugin']!r} cannot keep the records of several sites apart"
-        problems.add(f"{pointer}/plugin", message, remedy="use another sink, or a version that has `separates_sites`")
+        problems.add(
+            f"{pointer}/plugin",
+            f"the sink {table['plugin']!r} cannot keep the records of several sites apart",
+            remedy="use another sink, or a version that has `separates_sites`",
+        )
     if not problems.has_error_at("/source"):
         _check_queue(spec, source, table, pointer, problems)
 
@@ -85,9 +95,12 @@ def _check_queue(
     )
     for option, name in _list_queue_names(table).items():
         if name == "" or (name.startswith("{") and not name.startswith(fixed)):
-            message = "would let a site write to any queue of the server"
-            remedy = f'add a prefix, such as "sites.{name or STREAM_PLACEHOLDER}"'
-            problems.add(f"{pointer}/{option}", message, value=name or None, remedy=remedy)
+            problems.add(
+                f"{pointer}/{option}",
+                "would let a site write to any queue of the server",
+                value=name or None,
+                remedy=f'add a prefix, such as "sites.{name or STREAM_PLACEHOLDER}"',
+            )
 
 
 def _list_queue_names(table: PluginTable) -> dict[str, str]:
@@ -115,8 +128,11 @@ def check_site_source(
     elif "connection" in table and not (isinstance(connection, str) and re.fullmatch(NAME_PATTERN, connection)):
         problems.add("/source/connection", "is not a valid name", allowed="1 to 63 letters, digits, _ and -")
     elif connection and name is None:
-        message = "'plugin' is missing, and only the sites know the connection"
-        problems.add("/source/plugin", message, remedy='name it, such as plugin = "sql"')
+        problems.add(
+            "/source/plugin",
+            "'plugin' is missing, and only the sites know the connection",
+            remedy='name it, such as plugin = "sql"',
+        )
     elif source is None or not connection:
         return plugins.check_source(table, usage, problems, placed=True), table
     elif (sample := _check_with_any_connection(source, table, usage, plugins, problems)) is not None:

@@ -81,8 +81,11 @@ def _raise_problems(problems: Iterator[ProblemItem]) -> None:
 
 
 def _build_denial(pointer: str, kind: str, name: str) -> ProblemItem:
-    message = f"the site does not allow the {kind} {name[:64]!r}"
-    return ProblemItem(pointer=pointer, message=message, remedy=explain_grant(UPSTREAM, f"{kind}s", name[:64]))
+    return ProblemItem(
+        pointer=pointer,
+        message=f"the site does not allow the {kind} {name[:64]!r}",
+        remedy=explain_grant(UPSTREAM, f"{kind}s", name[:64]),
+    )
 
 
 def _check_grants(source: PluginTable, policy: TenantPolicy, context: SpecContext) -> Iterator[ProblemItem]:
@@ -91,9 +94,10 @@ def _check_grants(source: PluginTable, policy: TenantPolicy, context: SpecContex
         if not may_use_connection(policy, name):
             yield _build_denial("/source/connection", "connection", name)
         elif make_connection_key(UPSTREAM, name) not in context.connections:
-            remedy = f"add it at the site with `collect connections add {name} URL`"
             yield ProblemItem(
-                pointer="/source/connection", message=f"the site has no connection {name!r}", remedy=remedy
+                pointer="/source/connection",
+                message=f"the site has no connection {name!r}",
+                remedy=f"add it at the site with `collect connections add {name} URL`",
             )
     if (program := get_program_name(source)) is not None and not may_run_program(policy, program):
         yield _build_denial("/source/program", "program", program)
@@ -112,8 +116,11 @@ def _check_source(
         roots = {split_path(path)[0] for path in plugin.list_paths(options)}
         yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - {*policy.roots}))
         for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
-            remedy = f"declare [roots.{root}] in its node.toml"
-            yield ProblemItem(pointer="/source/path", message=f"the site has no root {root!r}", remedy=remedy)
+            yield ProblemItem(
+                pointer="/source/path",
+                message=f"the site has no root {root!r}",
+                remedy=f"declare [roots.{root}] in its node.toml",
+            )
         is_local = roots or get_program_name(source) or get_traits(source).is_synthetic
         if not (is_local or policy.networks):
             remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
@@ -123,5 +130,6 @@ def _check_source(
     elif url.startswith(("http://", "https://")):
         methods = {request.get("method", "GET") for request in list_requests(source)}
         if methods != {"GET"} or _METHOD_OVERRIDE.search(unquote(msgspec.json.encode(source).decode())):
-            message = "the connections of a site are read-only, so only GET is allowed"
-            yield ProblemItem(pointer="/source/method", message=message)
+            yield ProblemItem(
+                pointer="/source/method", message="the connections of a site are read-only, so only GET is allowed"
+            )

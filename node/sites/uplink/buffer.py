@@ -276,8 +276,12 @@ class Buffer:
         if is_replay and log.run is not None and log.run.run.number and not log.run.is_published:
             run = log.run.run
             if not run.changes and (run.replaces or run.mode != "upsert"):
-                reason = "a replay would discard the records of the last run, which is not published"
-                raise build_refusal(409, "unpublished", f"{reason}; retry that run or start another one first")
+                raise build_refusal(
+                    409,
+                    "unpublished",
+                    "a replay would discard the records of the last run, which is not published; "
+                    "retry that run or start another one first",
+                )
         if not is_replay and log.is_adopting and before is not None and new.run.task_mode == "incremental":
             fresh = replace(new.run, replaces=False)
             log.run = LocalRun(before.name, fresh if before.is_published else before.run)

@@ -224,8 +224,12 @@ class Forwarder:
             discarded = buffer.logs[key].records
             if discarded and not assignment.refreshes:
                 command = f"{_format_run_command((assignment, ''))} --full-refresh"
-                cause = f"the task was created again, and the site has {discarded:,} undelivered records from before"
-                raise build_refusal(503, "buffer", f"{cause}; it waits for them. To discard them, run `{command}`")
+                raise build_refusal(
+                    503,
+                    "buffer",
+                    f"the task was created again, and the site has {discarded:,} undelivered records from before; "
+                    f"it waits for them. To discard them, run `{command}`",
+                )
             await self._remove_log(buffer, key)
         refreshes = _count_stream_refreshes(assignment, key[1])
         definition = (assignment.created_ms, *shard.definition, refreshes)
@@ -278,8 +282,11 @@ class Forwarder:
                     await self._has_room.wait()
         except TimeoutError:
             self.full_at = time.time()
-            detail = f"the buffer of {self._limit:,} bytes is full; collection continues when some of it is delivered"
-            raise build_refusal(503, "buffer-full", detail) from None
+            raise build_refusal(
+                503,
+                "buffer-full",
+                f"the buffer of {self._limit:,} bytes is full; collection continues when some of it is delivered",
+            ) from None
 
     @handles
     async def _read_positions(self, call: calls.ReadBufferPositions) -> dict[str, calls.ShardState]:
@@ -311,8 +318,11 @@ class Forwarder:
         while last is not None and await self._call_buffer(buffer.has_entry, key, last):
             delivery = self._deliveries.get(key)
             if delivery and delivery.failure and delivery.failure.code != "link":
-                detail = "the site cannot deliver its buffer, so rows are still on their way; see `collect sites show`"
-                raise build_refusal(409, "not-delivering", detail)
+                raise build_refusal(
+                    409,
+                    "not-delivering",
+                    "the site cannot deliver its buffer, so rows are still on their way; see `collect sites show`",
+                )
             await asyncio.sleep(DELIVERY_POLL)
 
     def _wake_delivery(self, shard: calls.BufferedShard) -> None:
@@ -465,11 +475,13 @@ class Forwarder:
         if refused.is_lossy and (obstacle := await self._explain_stop_obstacle(buffer, delivery, refused.table)):
             if not self._has_accepted_sink(task, buffer.logs[delivery.key]):
                 command = f"{_format_run_command(self._assignments.get(task))} --accept-sink"
-                text = (
+                raise DeliveryFailed(
                     f"table {refused.table}: {output.error}; the delivery waits until this is solved, because "
-                    f"{obstacle}. To give up the buffered changes of this table and stop only it, run `{command}`"
+                    f"{obstacle}. To give up the buffered changes of this table and stop only it, run `{command}`",
+                    _TABLE_REFUSED,
+                    blocked=True,
+                    sealed=output.sealed_error,
                 )
-                raise DeliveryFailed(text, _TABLE_REFUSED, blocked=True, sealed=output.sealed_error)
             await self._call_buffer(buffer.update_log, delivery.key, seen_accepts=self._assignments[task][0].accepts)
         delivery.faults[refused.table] = wire.StoppedTable(output.sealed_error)
 
@@ -570,8 +582,13 @@ class Forwarder:
             return True
         if failure.code == "schema-changed" and replayable:
             command = _format_run_command(self._assignments.get(key[0]))
-            remedy = f"If the delivery stays blocked by what the buffer has, run `{command} --full-refresh` afterwards"
-            raise DeliveryFailed(f"{failure}. {remedy}", failure.code, blocked=True, sealed=failure.sealed)
+            raise DeliveryFailed(
+                f"{failure}. "
+                f"If the delivery stays blocked by what the buffer has, run `{command} --full-refresh` afterwards",
+                failure.code,
+                blocked=True,
+                sealed=failure.sealed,
+            )
         if not failure.code.startswith("sink-"):
             return False
         if log.may_accept and not log.entries:  # its first commit is still to come

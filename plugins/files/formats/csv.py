@@ -195,8 +195,11 @@ class CsvSink(FileSink[CsvSinkOptions]):
         known = frozenset(columns)
         for shape in dict.fromkeys(map(tuple, records)):
             if new := ", ".join(sorted(set(shape) - known)):
-                reason = f"has fields without a column: {new}; list all columns in the sink's option columns"
-                raise RecordError(next(record for record in records if tuple(record) == shape), reason, code="column")
+                raise RecordError(
+                    next(record for record in records if tuple(record) == shape),
+                    f"has fields without a column: {new}; list all columns in the sink's option columns",
+                    code="column",
+                )
         rows = [[record.get(name) for name in columns] for record in records]
         for field in self._decimals:
             index = columns.index(field.name)

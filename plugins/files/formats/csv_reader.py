@@ -231,8 +231,7 @@ class CsvReader(BlockReader):
             return header, list(options.columns)
         columns = [name or f"column_{index}" for index, name in enumerate(names, 1)]
         if any(map(_UNDECODED.search, columns)):
-            problem = f"{self._name}: the header is {self._explain_undecodable(names)}"
-            raise Permanent(problem, code="encoding")
+            raise Permanent(f"{self._name}: the header is {self._explain_undecodable(names)}", code="encoding")
         return header, number_repeated_names(columns)
 
     def _read_first_row(self) -> list[str]:

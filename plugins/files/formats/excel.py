@@ -232,8 +232,11 @@ class ExcelReader(SequenceReader):
             kinds = [kind for cell_class, kind in _CELL_TYPES.items() if (index, cell_class) in classes]
             self._types[name] = functools.reduce(merge_types, kinds, self._types.get(name, types.NULL))
         if formulas:
-            problem = f"null is read for {format_count(formulas, 'formula')} without a stored result"
-            self.warnings.append(f"{self._name}, sheet {sheet}: {problem}; open the workbook in Excel and save it")
+            self.warnings.append(
+                f"{self._name}, sheet {sheet}: "
+                f"null is read for {format_count(formulas, 'formula')} without a stored result; "
+                "open the workbook in Excel and save it"
+            )
 
     def _clean_cells(self, row: list[Any]) -> list[Any]:
         """Apply the option `null`, and turn whole numbers into integers. A workbook has only floats."""

@@ -78,8 +78,10 @@ def restore_rows(rows: Rows, file_name: str) -> Rows:
     try:
         return convert_rows(rows, restore_schema(rows.schema))
     except ValueError as error:
-        remedy = f"write the file again without the column metadata {EXACT_TYPE.decode()}"
-        raise Permanent(f"{file_name}: {error}; {remedy}", code="source-damaged") from None
+        raise Permanent(
+            f"{file_name}: {error}; write the file again without the column metadata {EXACT_TYPE.decode()}",
+            code="source-damaged",
+        ) from None
 
 
 def convert_rows(rows: Rows, schema: pa.Schema) -> Rows:
@@ -90,8 +92,7 @@ def convert_rows(rows: Rows, schema: pa.Schema) -> Rows:
             try:
                 column = _convert_column(pa.table(rows.select([index]))[0], target)
             except (ValueError, TypeError, OverflowError, pa.ArrowException) as error:
-                problem = f"the column {field.name!r} is marked as {target}, but has another value"
-                raise ValueError(problem) from error
+                raise ValueError(f"the column {field.name!r} is marked as {target}, but has another value") from error
             rows = rows.set_column(index, field, column if isinstance(rows, pa.Table) else column.combine_chunks())
     return rows
 

@@ -75,8 +75,11 @@ def parse_blocks(input_file: InputFile) -> Iterator[Iterator[tuple[str, Element]
 
 def _build_syntax_error(name: str, reason: str) -> Permanent:
     if any(word in reason.lower() for word in ("amplification", "loop", "excessive", "limit", "huge")):
-        problem = "the XML has entities that expand too much, is nested too deeply, or has a text above 10 MB"
-        return Permanent(f"{name}: {problem}; it may be an XML bomb, and is not read", code="source-damaged")
+        return Permanent(
+            f"{name}: the XML has entities that expand too much, is nested too deeply, or has a text above 10 MB; "
+            "it may be an XML bomb, and is not read",
+            code="source-damaged",
+        )
     hint = "; external entities and DTDs are never loaded" if "entity" in reason.lower() else ""
     return Permanent(f"{name}: this is not valid XML: {reason}{hint}", code="source-damaged")
 

@@ -53,13 +53,18 @@ def list_published_names(location: FileLocation, manifest: StoredFile) -> tuple[
         names = [f"{folder}{part['file']}" for parts in reversed(pages) for part in parts if part.get("file")]
         return names, json.loads(content)["complete"]
     except (ValueError, LookupError, TypeError, AttributeError):
-        problem = f"{manifest.name} is damaged, or is not the manifest of a sink of collect-node"
-        raise Permanent(f"{problem}; name the files with a wildcard instead", code="source-damaged") from None
+        raise Permanent(
+            f"{manifest.name} is damaged, or is not the manifest of a sink of collect-node; "
+            "name the files with a wildcard instead",
+            code="source-damaged",
+        ) from None
 
 
 def _require_file(location: FileLocation, manifest: StoredFile, name: str) -> StoredFile:
     if (file := location.find_file(name)) is None:
         listed = name.removeprefix(manifest.name.removesuffix(MANIFEST_FILE))
-        problem = f"{manifest.name} lists {listed}, which is missing"
-        raise Retryable(f"{problem}; it was deleted, or a new run is being published", code="source-missing")
+        raise Retryable(
+            f"{manifest.name} lists {listed}, which is missing; it was deleted, or a new run is being published",
+            code="source-missing",
+        )
     return file

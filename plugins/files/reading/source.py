@@ -479,8 +479,11 @@ class FileSource(Source[FileOptionsT]):
         self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
         if is_manifest_path(self.options.path) and self.reads_manifests:
             if self.options.path.startswith(("http://", "https://")):
-                problem = "a manifest can be read from a folder, a bucket or an SFTP server, but not from a web server"
-                raise Permanent(problem, code="path", remedy="download the folder, or name one of its files in path")
+                raise Permanent(
+                    "a manifest can be read from a folder, a bucket or an SFTP server, but not from a web server",
+                    code="path",
+                    remedy="download the folder, or name one of its files in path",
+                )
             self._location = PublishedParts(self._location, context.warn)
         self._input_options = InputOptions(
             compression=self.options.compression,

@@ -54,11 +54,15 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
         parse_sftp_url(path)
         return
     if option == "azure" and not _CONTAINER.fullmatch(authority):
-        remedy = "write it as az://container/folder or abfss://container@account.dfs.core.windows.net/folder"
-        raise InvalidOption("path", "names no container of lower-case letters, digits and -", remedy=remedy)
+        raise InvalidOption(
+            "path",
+            "names no container of lower-case letters, digits and -",
+            remedy="write it as az://container/folder or abfss://container@account.dfs.core.windows.net/folder",
+        )
     if option != "azure" and not _BUCKET.fullmatch(authority):
-        remedy = f"write it as {scheme}://bucket/folder"
-        raise InvalidOption("path", "names no bucket of letters, digits, . _ and -", remedy=remedy)
+        raise InvalidOption(
+            "path", "names no bucket of letters, digits, . _ and -", remedy=f"write it as {scheme}://bucket/folder"
+        )
     require_package("path", "obstore", option)
 
 

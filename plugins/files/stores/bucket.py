@@ -157,8 +157,11 @@ def _explain_missing_certificates(where: str) -> Iterator[None]:
     except GenericError as error:
         if "No CA certificates" not in str(error):
             raise
-        remedy = "install the package ca-certificates, or set SSL_CERT_FILE to a PEM file"
-        raise Permanent(f"{where}: this host has no trusted certificates; {remedy}", code="tls") from None
+        raise Permanent(
+            f"{where}: this host has no trusted certificates; "
+            "install the package ca-certificates, or set SSL_CERT_FILE to a PEM file",
+            code="tls",
+        ) from None
 
 
 class Bucket:
@@ -230,8 +233,9 @@ class Bucket:
         status = match["status"] if match else ""
         code, message = (body["code"], body["message"].strip()) if body else ("", "")
         if code in ("NoSuchBucket", "ContainerNotFound"):
-            problem = f"there is no such {self._options.noun}; check its name and the endpoint"
-            return Permanent(f"{self._where}: {problem}", code="bucket")
+            return Permanent(
+                f"{self._where}: there is no such {self._options.noun}; check its name and the endpoint", code="bucket"
+            )
         if isinstance(self._options, S3) and (code in _WRONG_REGION_CODES or "configured region" in text):
             region = f"the bucket is not in the region {self._options.region!r}"
             return Permanent(

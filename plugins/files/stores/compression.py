@@ -69,9 +69,11 @@ def detect_codec(name: str, first: bytes, *, is_workbook: bool = False) -> Compr
         if first.startswith(magic):
             raise _build_unsupported_error(format_name)
     if first.startswith(ZIP_MAGIC) and not is_workbook:
-        remedy = 'to read its members, set compression = "zip"; for a workbook, use plugin = "excel"'
         raise InvalidOption(
-            "path", "is a zip archive without the suffix .zip", allowed=SUPPORTED_FORMATS, remedy=remedy
+            "path",
+            "is a zip archive without the suffix .zip",
+            allowed=SUPPORTED_FORMATS,
+            remedy='to read its members, set compression = "zip"; for a workbook, use plugin = "excel"',
         )
     return detect_codec_by_content(first)
 

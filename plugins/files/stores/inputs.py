@@ -160,8 +160,9 @@ class LocalFiles(FileLocation):
             try:
                 names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
             except TimeoutError as error:
-                problem = f"path {self._path!r}: {error.strerror}; name the folders instead of `**`"
-                raise Permanent(problem, code="path") from None
+                raise Permanent(
+                    f"path {self._path!r}: {error.strerror}; name the folders instead of `**`", code="path"
+                ) from None
         if not names:
             awaits_files = self._has_wildcard and self._has_folder()
             raise build_missing_file_error(self._path, self._suggest_path(), awaits_files=awaits_files)
@@ -415,8 +416,10 @@ def _choose_members(members: list[Member], options: InputOptions, name: str) -> 
             code="members",
         )
     if link := next((member.name for member in chosen or members if member.offset < 0), None):
-        problem = f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member"
-        raise Permanent(problem, code="members")
+        raise Permanent(
+            f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member",
+            code="members",
+        )
     for repeated, count in collections.Counter(member.name for member in chosen or members).most_common(1):
         if count > 1:
             raise Permanent(f"{name}: {count} members are named {repeated}; give each its own name", code="members")

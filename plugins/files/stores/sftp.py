@@ -63,8 +63,11 @@ class Sftp(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def check_complete(self) -> None:
         """Raise Permanent if the server or the user cannot be authenticated."""
         if not self.host_key:
-            remedy = "set host_key in the table sftp; `ssh-keyscan HOST` prints it, and the server's admin confirms it"
-            raise Permanent(f"the task has no host key, so the SFTP server cannot be verified; {remedy}", code="ssh")
+            raise Permanent(
+                "the task has no host key, so the SFTP server cannot be verified; "
+                "set host_key in the table sftp; `ssh-keyscan HOST` prints it, and the server's admin confirms it",
+                code="ssh",
+            )
         if not (self.password or self.private_key):
             raise Permanent("the SFTP login is missing; set password or private_key in the table sftp", code="ssh")
 
@@ -136,8 +139,9 @@ class _SftpSession(SshSession):
                 except asyncssh.ChannelOpenError as error:
                     if session.is_closed():
                         raise
-                    problem = f"{self._label} does not offer SFTP to this user ({error}); ask its admin"
-                    raise Permanent(problem, code="ssh") from None
+                    raise Permanent(
+                        f"{self._label} does not offer SFTP to this user ({error}); ask its admin", code="ssh"
+                    ) from None
             return self._client[1]
 
 
@@ -179,8 +183,11 @@ class SftpServer:
             return
         top, target = await asyncio.gather(_resolve_links(client, folder), _resolve_links(client, self.locate(path)))
         if not f"{target}/".startswith(f"{top.rstrip('/')}/"):
-            problem = f"{self.base}{path} lies outside the connection, because a symbolic link leads elsewhere"
-            raise Permanent(f"{problem}; remove the link, or use a connection whose URL covers its target", code="path")
+            raise Permanent(
+                f"{self.base}{path} lies outside the connection, because a symbolic link leads elsewhere; "
+                "remove the link, or use a connection whose URL covers its target",
+                code="path",
+            )
 
     def locate(self, path: str) -> str:
         return self._top + path
@@ -237,8 +244,11 @@ class SftpServer:
             if action != "written":
                 raise Retryable(f"{where}: the server answers {error.reason!r}", code="store") from None
             # OpenSSH has no status for a full disk
-            cause = "its disk is probably full, or the user's quota is used up; free some space"
-            raise Retryable(f"{where}: the server answers {error.reason!r}, so {cause}", code="disk-full") from None
+            raise Retryable(
+                f"{where}: the server answers {error.reason!r}, so "
+                "its disk is probably full, or the user's quota is used up; free some space",
+                code="disk-full",
+            ) from None
 
 
 async def _resolve_links(client: "SFTPClient", path: str) -> str:

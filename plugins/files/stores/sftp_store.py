@@ -96,8 +96,12 @@ class SftpStore(FileStore):
             try:
                 await client.posix_rename(self._server.locate(self._locate(name)), remote_path)
             except asyncssh.SFTPOpUnsupported:
-                problem = "the server cannot replace a file in one step (posix-rename), so records could be lost"
-                raise Permanent(f"{self._server.base}: {problem}; write to another server", code="store") from None
+                raise Permanent(
+                    f"{self._server.base}: "
+                    "the server cannot replace a file in one step (posix-rename), so records could be lost; "
+                    "write to another server",
+                    code="store",
+                ) from None
 
         for _ in range(10):  # another node may remove the empty folder
             with contextlib.suppress(FileNotFoundError):

@@ -112,11 +112,14 @@ class CompleteFiles(FileLocation):
 
     def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
         for name, (_, reason) in list(waits.items())[:1]:
-            problem = f"{_name_files(name, len(waits))} left for a later run, because {reason}"
-            self._warn(f"{problem}; {_describe_remedy(waits)}")
+            self._warn(
+                f"{_name_files(name, len(waits))} left for a later run, because {reason}; {_describe_remedy(waits)}"
+            )
         if temporary:
-            problem = f"{_name_files(temporary[0], len(temporary))} not read, because of a temporary name"
-            self._warn(f"{problem}; {_describe_remedy({})}")
+            self._warn(
+                f"{_name_files(temporary[0], len(temporary))} not read, because of a temporary name; "
+                f"{_describe_remedy({})}"
+            )
 
     def _has_temp_name(self, file: StoredFile) -> bool:
         """A path that names such files explicitly, such as `*.part`, means them."""

@@ -214,8 +214,10 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
         if not self._single_file and self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
-            remedy = f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
-            context.warn(f"{self._path} is a folder, not a compressed file; {remedy}")
+            context.warn(
+                f"{self._path} is a folder, not a compressed file; "
+                f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
+            )
         self._scopes_store = None
         if context.scope and self._single_file:
             self._path = f"{self._path.removesuffix(self._single_file)}{context.scope.value}/{self._single_file}"

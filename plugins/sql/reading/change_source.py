@@ -296,8 +296,11 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 def _require_free_names(described: Relation, names: Sequence[str] = CHANGE_FIELDS) -> Relation:
     """Raise Permanent if a column has the name of a field that describes a change."""
     if taken := [name for name in names if name in described.columns]:
-        problem = f"its column {taken[0]} has the name of a field that the task adds to each change"
-        raise Permanent(f"{problem}; rename the column, or exclude the table", code="column")
+        raise Permanent(
+            f"its column {taken[0]} has the name of a field that the task adds to each change; "
+            "rename the column, or exclude the table",
+            code="column",
+        )
     return described
 
 

@@ -40,8 +40,11 @@ async def require_harmless_query(db: Database, query: str) -> None:
     async with db.transaction(read_only=True):
         names = [name.lower() for (name,) in await db.fetch_rows(_VOLATILE_FUNCTIONS)]
     if called := next((name for name in names if name in text and _may_call(text, name)), None):
-        remedy = "if it has none, the owner of the site can declare it STABLE"
-        raise Permanent(f"the function {called} may have side effects, and {_REASON}; {remedy}", code="permission")
+        raise Permanent(
+            f"the function {called} may have side effects, and {_REASON}; "
+            "if it has none, the owner of the site can declare it STABLE",
+            code="permission",
+        )
 
 
 def _may_call(text: str, name: str) -> bool:

@@ -159,8 +159,10 @@ class Evaluator:
             with engine.open_cursor() as cursor:
                 yield cursor
         except duckdb.InterruptException:
-            message = f"{option} has computed for more than {engine.MAX_CPU_SECONDS:g} seconds on one batch; {remedy}"
-            raise Permanent(message, code="expression") from None
+            raise Permanent(
+                f"{option} has computed for more than {engine.MAX_CPU_SECONDS:g} seconds on one batch; {remedy}",
+                code="expression",
+            ) from None
         except (duckdb.Error, MemoryError) as error:  # its text may show a masked value
             raise Permanent(f"{option} has failed with {type(error).__name__}; {remedy}", code="expression") from None
 
@@ -314,8 +316,10 @@ def _select_guarded(cursor: duckdb.DuckDBPyConnection, expression: BoundExpressi
             elif next(halvings) <= MAX_HALVINGS:
                 pending += [part.slice(len(part) // 2), part.slice(0, len(part) // 2)]
             else:
-                message = f"{expression.label} fails for too many rows; check the names in it, such as of time zones"
-                raise Permanent(message, code="expression") from None
+                raise Permanent(
+                    f"{expression.label} fails for too many rows; check the names in it, such as of time zones",
+                    code="expression",
+                ) from None
     return pa.chunked_array(chunks, result_type)
 
 

@@ -114,8 +114,11 @@ class ExpressionStep:
     def _refuse_ambiguous_names(self, schema: Schema, present: Collection[str]) -> None:
         for name in sorted(self._aliases):
             if name in present or name in schema.index_fields():
-                message = f"an expression reads {name!r}, which is both a field of the source and a computed column"
-                raise Permanent(f"{message}; give the computed column another name", code="options")
+                raise Permanent(
+                    f"an expression reads {name!r}, which is both a field of the source and a computed column; "
+                    "give the computed column another name",
+                    code="options",
+                )
 
     def _extend_schema(self, schema: Schema, present: Collection[str], results: Results) -> Schema:
         """Declare the computed columns. To keep them last, the undeclared fields get a type that sinks infer."""

@@ -278,9 +278,12 @@ class _AliasResolver:
 
     def _resolve_alias(self, name: str, path: tuple[str, ...]) -> Expression:
         if name in path:
-            problem = f"{' and '.join(path)} are computed from each other"
-            remedy = "give one of them a new name, or use rename to swap fields"
-            raise InvalidOption("compute", problem, remedy=remedy, key=name)
+            raise InvalidOption(
+                "compute",
+                f"{' and '.join(path)} are computed from each other",
+                remedy="give one of them a new name, or use rename to swap fields",
+                key=name,
+            )
         if len(path) > MAX_DEPTH:
             raise InvalidOption("compute", _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=path[0])
         return self.resolve_tree(name, self._aliases[name], (*path, name))
