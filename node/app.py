@@ -376,8 +376,12 @@ class NodeApp(LocalNode):
         except OSError:  # an interface has just vanished, or no file can be opened
             return False
         members = self.membership.get_members().values()
-        peers = [get_host(member.address) for member in members if member.state in LIVE]
-        return self._own_address.update_host(read_boottime(), network, peers=peers, admission=self.membership.admission)
+        return self._own_address.update_host(
+            read_boottime(),
+            network,
+            peers=[get_host(member.address) for member in members if member.state in LIVE],
+            admission=self.membership.admission,
+        )
 
     async def stop(self, *, leave: bool = True, resign: bool = False) -> None:
         """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once.

@@ -118,8 +118,7 @@ class SourceReleases:
     async def measure_retention(self, task: Task) -> float | None:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
-        key = JobKey(task.id, uuid.uuid4().hex, "log-retention")
-        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN)
+        job = Job(key=JobKey(task.id, uuid.uuid4().hex, "log-retention"), tenant=task.tenant, spec=spec, token=NO_TOKEN)
         report = await self.host.run_in_worker(job, RELEASE_TIMEOUT)
         return LogRetentionJob.read_result(report) if report.state == "done" else None
 
@@ -130,8 +129,11 @@ class SourceReleases:
             source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
         )
         if selects_streams:
-            streams = {name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()}
-            spec = msgspec.structs.replace(spec, streams=streams, combine_streams=full.combine_streams)
+            spec = msgspec.structs.replace(
+                spec,
+                streams={name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()},
+                combine_streams=full.combine_streams,
+            )
         objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             raise build_refusal(503, "no-node", "no node can connect to the source now")

@@ -61,8 +61,12 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
     lines_left -= lines + BORDER_LINES
     below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0
     rows = view.build_task_rows(snapshot, ui)
-    title = view.format_list_title(snapshot, len(rows))
-    yield render_tasks(rows, ui, height=lines_left - below - BORDER_LINES, title=title)
+    yield render_tasks(
+        rows,
+        ui,
+        height=lines_left - below - BORDER_LINES,
+        title=view.format_list_title(snapshot, len(rows)),
+    )
     if below:
         yield render_events(snapshot.events, height=below - 2)
 
@@ -103,8 +107,12 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "note": node.reason or "-",
     }
     yield _render_details(node.name, facts)
-    height = lines_left - len(facts) - 2 - BORDER_LINES
-    yield render_tasks(view.build_task_rows(snapshot, ui), ui, height=height, title="tasks stewarded here")
+    yield render_tasks(
+        view.build_task_rows(snapshot, ui),
+        ui,
+        height=lines_left - len(facts) - 2 - BORDER_LINES,
+        title="tasks stewarded here",
+    )
 
 
 def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
@@ -156,5 +164,4 @@ def _render_task_lists(
         lines_left -= stream_lines + BORDER_LINES
     if lines_left > 0 or not on_streams:
         rows = view.build_shard_rows(snapshot)
-        cursor = None if on_streams else ui.cursor
-        yield render_shards(rows, states, height=lines_left - BORDER_LINES, cursor=cursor)
+        yield render_shards(rows, states, height=lines_left - BORDER_LINES, cursor=None if on_streams else ui.cursor)

@@ -63,8 +63,11 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return replace(ui, page=TextPage(PAGES[key], ref), scroll=0) if ref else replace(ui, message="no task selected")
     if ui.page is not None and key not in (":", "t", "?"):
         last = len(view.get_page_lines(snapshot, ui.page)) - 1
-        scroll = max(0, min(last, ui.scroll + STEPS.get(key, 0)))
-        return replace(ui, scroll=scroll, page=None if key == "esc" else ui.page)
+        return replace(
+            ui,
+            scroll=max(0, min(last, ui.scroll + STEPS.get(key, 0))),
+            page=None if key == "esc" else ui.page,
+        )
     if key in (" ", "*"):
         return _toggle_marks(ui, key, snapshot)
     return _handle_navigation(ui, key, snapshot)

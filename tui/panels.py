@@ -289,8 +289,12 @@ def render_help(*, has_sites: bool = False) -> Panel:
 
 
 def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
-    style = "bold yellow" if ui.unconfirmed else ""
-    return render_plain(_format_status_line(ui, snapshot), style=style, no_wrap=True, overflow="ellipsis")
+    return render_plain(
+        _format_status_line(ui, snapshot),
+        style="bold yellow" if ui.unconfirmed else "",
+        no_wrap=True,
+        overflow="ellipsis",
+    )
 
 
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:

@@ -527,8 +527,15 @@ class AsyncClient(Connection):
         """List all shards of the run with the id `run`, or of the latest run."""
         shards: list[Shard] = []
         while True:
-            offset = len(shards) or None
-            page = await self._get(list[Shard], "tasks", ref, "shards", tenant=tenant, run=run, offset=offset)
+            page = await self._get(
+                list[Shard],
+                "tasks",
+                ref,
+                "shards",
+                tenant=tenant,
+                run=run,
+                offset=len(shards) or None,
+            )
             shards += page
             if len(page) != SHARDS_PER_PAGE:
                 return shards
@@ -888,9 +895,13 @@ class AsyncClient(Connection):
     ) -> SettingRevision:
         """Restore all settings to their values at `revision`. Revision 0 stands for the defaults."""
         body = {"revision": revision}
-        query = {"plan": plan}
         return await self.request(
-            "POST", "/v1/config/rollback", SettingRevision, json=body, query=query, if_match=if_match
+            "POST",
+            "/v1/config/rollback",
+            SettingRevision,
+            json=body,
+            query={"plan": plan},
+            if_match=if_match,
         )
 
     async def list_setting_revisions(self, key: str | None = None) -> list[SettingRevision]:
@@ -1204,8 +1215,7 @@ class AsyncClient(Connection):
         The nodes read every file of the sinks, so create the client with a long `timeout`.
         """
         body = {"task": task, "plan": plan}
-        query = {"tenant": tenant}
-        return await self.request("POST", "/v1/retention", list[DeletionReport], json=body, query=query)
+        return await self.request("POST", "/v1/retention", list[DeletionReport], json=body, query={"tenant": tenant})
 
     async def erase_records(
         self,

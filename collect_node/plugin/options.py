@@ -83,8 +83,11 @@ def report_ignored(field: str, condition: str, alternative: str = "") -> OptionP
         alternative: What the user can do instead of removing it.
 
     """
-    remedy = f"remove it, or {alternative}" if alternative else "remove it"
-    return OptionProblem(pointer=f"/{field}", message=f"has no effect {condition}", remedy=remedy)
+    return OptionProblem(
+        pointer=f"/{field}",
+        message=f"has no effect {condition}",
+        remedy=f"remove it, or {alternative}" if alternative else "remove it",
+    )
 
 
 class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

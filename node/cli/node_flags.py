@@ -36,8 +36,10 @@ class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
 def parse_flags(argv: Sequence[str]) -> NodeFlags:
     """Parse `argv`, without the program's name. Exits with 0 for --help and --version, with 2 for wrong usage."""
     arguments = vars(build_parser().parse_args(argv))
-    settings = {key: value for key, value in arguments.items() if key in KEYS and value is not None}
-    return NodeFlags(settings=settings, **{name: value for name, value in arguments.items() if name not in KEYS})
+    return NodeFlags(
+        settings={key: value for key, value in arguments.items() if key in KEYS and value is not None},
+        **{name: value for name, value in arguments.items() if name not in KEYS},
+    )
 
 
 def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:

@@ -367,8 +367,12 @@ def _complete_http(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec
     if not (user or password):
         return spec
     headers = {**headers, "Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
-    url = f"{match['scheme']}://{spec.url[match.start('server') :]}"
-    return replace(spec, url=url, password=None, options={**spec.options, "headers": headers})
+    return replace(
+        spec,
+        url=f"{match['scheme']}://{spec.url[match.start('server') :]}",
+        password=None,
+        options={**spec.options, "headers": headers},
+    )
 
 
 def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, Any]:

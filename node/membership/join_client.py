@@ -317,8 +317,12 @@ async def enroll_with_token(data_dir: Path, name: str, token: OneTimeToken) -> C
     keys = load_node_keys(data_dir)
     context: SyncContext = zmq.Context()
     try:
-        me = RosterEntry(public_key=keys.pair.public, name=name)
-        answer, cluster = await join_with_token(context, token, pair=keys.pair, me=me)
+        answer, cluster = await join_with_token(
+            context,
+            token,
+            pair=keys.pair,
+            me=RosterEntry(public_key=keys.pair.public, name=name),
+        )
     finally:
         context.destroy(linger=0)
     roster = Roster.load(data_dir / ROSTER_FILE)

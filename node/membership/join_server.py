@@ -144,8 +144,13 @@ class JoinServer:
 
     def __init__(self, context: SyncContext, *, bind: str, records: JoinRecords) -> None:
         self._records = records
-        pair = records.ring.current.join_server
-        self._socket = bind_server_socket(context, bind=bind, pair=pair, domain=JOIN_ZAP_DOMAIN, limits=LIMITS)
+        self._socket = bind_server_socket(
+            context,
+            bind=bind,
+            pair=records.ring.current.join_server,
+            domain=JOIN_ZAP_DOMAIN,
+            limits=LIMITS,
+        )
         self._reader = SocketReader(self._socket, self._handle_hello)
         self.bound_address = get_bound_address(self._socket)
         self._hooks: JoinHooks

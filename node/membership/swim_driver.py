@@ -272,8 +272,11 @@ class SwimDriver:
         )
         opening.callback(self._plane.close)
         join_bind = shift_port(settings.bind, JOIN_OFFSET)
-        records = JoinRecords(identity.ring, identity.roster, identity.join_tokens)
-        self._join = JoinServer(context, bind=join_bind, records=records)
+        self._join = JoinServer(
+            context,
+            bind=join_bind,
+            records=JoinRecords(identity.ring, identity.roster, identity.join_tokens),
+        )
         opening.callback(self._join.close)
         self.address = choose_advertised_address(self._plane.bound_address, settings.advertise)
         self.join_address = choose_advertised_address(self._join.bound_address, settings.advertise, JOIN_OFFSET)

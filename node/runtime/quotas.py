@@ -39,8 +39,13 @@ class QuotaExcess(NamedTuple):
 
 def build_quota_error(excess: QuotaExcess) -> Refused:
     tenant, quota, limit, _, until = excess
-    remedy = f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`"
-    item = ProblemItem(pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy)
+    item = ProblemItem(
+        pointer="/tenant",
+        message="is at its quota",
+        value=quota,
+        allowed=limit,
+        remedy=f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`",
+    )
     problem = build_problem(429, "quota", str(excess), errors=[item])
     return Refused(problem, retry_after=None if isinstance(until, str) else until)
 

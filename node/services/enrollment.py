@@ -67,8 +67,11 @@ class EnrollmentService(Service):
         The answer is the only place where the token is ever shown.
         """
         if not MIN_LIFE <= body.expires <= MAX_TOKEN_TTL:
-            message = f"must be from 1s to {MAX_TOKEN_TTL // 86_400}d"
-            item = ProblemItem(pointer="/expires", message=message, value=body.expires)
+            item = ProblemItem(
+                pointer="/expires",
+                message=f"must be from 1s to {MAX_TOKEN_TTL // 86_400}d",
+                value=body.expires,
+            )
             raise build_validation_error([item], "the request")
         try:
             record, token = await run_enrollment(
@@ -139,8 +142,12 @@ class EnrollmentService(Service):
 
     def _describe_revocation(self, entry: RosterEntry) -> Revocation:
         entry = self.host.roster.get_entry(entry.id) or entry
-        generation = self.host.ring.current.generation
-        return Revocation(node=entry.id, name=entry.name, revoked=entry.revoked, generation=generation)
+        return Revocation(
+            node=entry.id,
+            name=entry.name,
+            revoked=entry.revoked,
+            generation=self.host.ring.current.generation,
+        )
 
 
 def _find_roster_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterEntry:

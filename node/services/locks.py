@@ -60,9 +60,13 @@ class LockService(Service):
         lock.
         """
         if not MIN_TTL <= body.ttl <= MAX_TTL:
-            message = "is not between 1s and 1h"
-            remedy = "renew the lock to hold it longer"
-            item = ProblemItem(pointer="/ttl", message=message, value=body.ttl, allowed=["1s", "1h"], remedy=remedy)
+            item = ProblemItem(
+                pointer="/ttl",
+                message="is not between 1s and 1h",
+                value=body.ttl,
+                allowed=["1s", "1h"],
+                remedy="renew the lock to hold it longer",
+            )
             raise build_validation_error([item], "the lock")
         locks = self.host.locks
         if body.token is None:

@@ -125,8 +125,13 @@ class MetricsService(Service):
         return await make_aiohttp_handler(await asyncio.to_thread(build_registry, metrics))(request)
 
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
-        slots = list(self.host.core.scheduler.owned_slots)
-        call = ListSortedTasks(slots=slots, tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
+        call = ListSortedTasks(
+            slots=list(self.host.core.scheduler.owned_slots),
+            tenant=tenant,
+            name="?*",
+            sort="-lag",
+            limit=MAX_TASKS,
+        )
         answer = await self.host.rpc.call_local(call)
         tasks = answer.tasks
         more = answer.more or len(answer.tasks) > MAX_TASKS

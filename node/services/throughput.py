@@ -141,5 +141,9 @@ class ThroughputService(Service):
             for number, sums in (pair for pair in part or () if 0 <= pair[0] - first < length):
                 for values, amount in zip(regions[metas[node].region].values(), sums, strict=False):
                     values[number - first] += round(amount / min(step, end - number * step), 6)
-        missing = [metas[node].name for node, part in parts.items() if part is None]
-        return History(start=format_timestamp(first * step * 1000), step=step, regions=regions, missing=missing)
+        return History(
+            start=format_timestamp(first * step * 1000),
+            step=step,
+            regions=regions,
+            missing=[metas[node].name for node, part in parts.items() if part is None],
+        )

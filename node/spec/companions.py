@@ -119,8 +119,14 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
     section = spec.diff or DiffSpec()
     if spec.sites is not None:  # its source and its transforms need nothing of the node that compares
         sink = {key: value for key, value in spec.sink[0].items() if key != "placement"}
-        placement = get_placement(spec, spec.sink[0])
-        spec = replace(spec, source={"plugin": "sql"}, sink=[sink], transform=[], streams={}, placement=placement)
+        spec = replace(
+            spec,
+            source={"plugin": "sql"},
+            sink=[sink],
+            transform=[],
+            streams={},
+            placement=get_placement(spec, spec.sink[0]),
+        )
     limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
     companion = TaskSpec(

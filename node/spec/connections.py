@@ -144,8 +144,12 @@ def _choose_kind(url: str) -> str:
         return system.default_plugin
     if option := STORE_OPTIONS.get(addresses.get_scheme(url)):
         return option
-    remedy = "\n".join(load_systems().describe_broken()) or None
-    raise InvalidOption("url", "has no known scheme", allowed=addresses.list_known_schemes(), remedy=remedy)
+    raise InvalidOption(
+        "url",
+        "has no known scheme",
+        allowed=addresses.list_known_schemes(),
+        remedy="\n".join(load_systems().describe_broken()) or None,
+    )
 
 
 def _normalize_file(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
@@ -604,8 +608,11 @@ def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], regis
             return table
 
     sinks = [rebind(table, registry.get_sink) for table in spec.sink]
-    source = rebind(spec.source, registry.get_source) if spec.sites is None else spec.source
-    return replace(spec, source=source, sink=sinks)
+    return replace(
+        spec,
+        source=rebind(spec.source, registry.get_source) if spec.sites is None else spec.source,
+        sink=sinks,
+    )
 
 
 def add_credentials(table: PluginTable, connection: Connection, name_secret: Callable[[str], str]) -> PluginTable:

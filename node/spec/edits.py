@@ -220,8 +220,13 @@ def _find_new_error(merged: Table, sides: tuple[Table, Table]) -> str:
 def _list_errors(spec: Table) -> list[tuple[str, str]]:
     """Check a spec as a submit does, in a mesh that has all that it names. So the answer is the same on every node."""
     words = frozenset(text for _, text in walk_texts(spec))
-    roots = {split_path(word)[0]: True for word in words}
-    context = SpecContext(roots=roots, secrets=words, programs=words, nodes=words, voters=MIN_PAUSE_REPLICAS)
+    context = SpecContext(
+        roots={split_path(word)[0]: True for word in words},
+        secrets=words,
+        programs=words,
+        nodes=words,
+        voters=MIN_PAUSE_REPLICAS,
+    )
     unbound = msgspec.json.decode(msgspec.json.encode(spec))  # the check changes its input
     for table in unbound["sink"] if "sites" in spec else (unbound["source"], *unbound["sink"]):
         for key in CONNECTION_KEYS:

@@ -103,16 +103,25 @@ class SpecProblems:
         if self.full:
             return
         known = sorted(words)
-        remedy = suggest_closest_word(word, known, "") or None
-        self.add(pointer, f"unknown {what} {redact_value(word)!r}", value=word, allowed=known, remedy=remedy)
+        self.add(
+            pointer,
+            f"unknown {what} {redact_value(word)!r}",
+            value=word,
+            allowed=known,
+            remedy=suggest_closest_word(word, known, "") or None,
+        )
 
     def add_unknown_key(self, pointer: str, key: str, keys: Iterable[str]) -> None:
         """Report an unknown key. Its value is not repeated: it may be a secret under a misspelt name."""
         if self.full:
             return
         known = sorted(keys)
-        remedy = suggest_closest_word(key, known, "remove it")
-        self.add(f"{pointer}/{escape_pointer(key)}", f"unknown key {redact_value(key)!r}", allowed=known, remedy=remedy)
+        self.add(
+            f"{pointer}/{escape_pointer(key)}",
+            f"unknown key {redact_value(key)!r}",
+            allowed=known,
+            remedy=suggest_closest_word(key, known, "remove it"),
+        )
 
     def has_error_at(self, pointer: str) -> bool:
         """Check whether an error at or below `pointer` was already reported."""

@@ -75,8 +75,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         key = (
             [path[0] for path in paths] if all(len(path) == 1 for path in paths) else ()
         )  # a nested field is no column
-        schema = parse_json_schema(entry.get("json_schema"), key)
-        return Stream(name=entry["name"], schema=schema)
+        return Stream(name=entry["name"], schema=parse_json_schema(entry.get("json_schema"), key))
 
     def has_cursor(self, entry: Record) -> bool:
         return _choose_sync_mode(entry) == "incremental"

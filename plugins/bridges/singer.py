@@ -60,8 +60,10 @@ class TapSource(CatalogSource[TapOptions]):
 
     def parse_catalog_stream(self, entry: Record) -> Stream:
         key = _get_stream_metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
-        name = entry.get("tap_stream_id") or entry["stream"]
-        return Stream(name=name, schema=parse_json_schema(entry.get("schema"), key))
+        return Stream(
+            name=entry.get("tap_stream_id") or entry["stream"],
+            schema=parse_json_schema(entry.get("schema"), key),
+        )
 
     def has_cursor(self, entry: Record) -> bool:
         return str(_get_stream_metadata(entry).get("replication-method")).upper() == "INCREMENTAL"

@@ -775,8 +775,7 @@ class LogFollower:
             )
             self._open = {key: batch for key, batch in self._open.items() if key[0] != table}
         self._open.pop((table, load), None)
-        refreshes = bool(load) and self._position.tables[table].refreshes
-        step = ChangeStep(action=action, load=load, refreshes=refreshes)
+        step = ChangeStep(action=action, load=load, refreshes=bool(load) and self._position.tables[table].refreshes)
         if self._task.needs_old_rows:
             remedy = self._catalog[table].old_rows_remedy if table in self._catalog else ""
             step = replace(step, key=schema.key, old_rows_remedy=remedy)

@@ -234,5 +234,9 @@ def _matches_any(name: str, patterns: Sequence[str]) -> bool:
 
 def build_gap_error(gap: str, refresh: Rerun, kind: str = "table") -> Permanent:
     """Build the error for a log that does not continue at the position of the task."""
-    remedy = (f"to load all {kind}s again, ", refresh)
-    return Permanent(f"{gap}, so {CHANGES_LOST}", code="source-changed", remedy=remedy, fault=Fault(cause=CHANGES_LOST))
+    return Permanent(
+        f"{gap}, so {CHANGES_LOST}",
+        code="source-changed",
+        remedy=(f"to load all {kind}s again, ", refresh),
+        fault=Fault(cause=CHANGES_LOST),
+    )

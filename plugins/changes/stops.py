@@ -105,8 +105,12 @@ class TableStops:
         """Stop the tables whose changes the main mesh leaves out. A site calls it after each commit."""
         for name in tables:
             if name in self._tables and not (self._tables[name].status or name in self._faults):
-                remedy = f"solve the problem that {Phrase('show')} names there"
-                error = TableError(name, _NOT_DELIVERED, code=DELIVERY_CODE, remedy=remedy)
+                error = TableError(
+                    name,
+                    _NOT_DELIVERED,
+                    code=DELIVERY_CODE,
+                    remedy=f"solve the problem that {Phrase('show')} names there",
+                )
                 self.add_fault(error, is_old=not self._has_committed)
         self._has_committed = True
 

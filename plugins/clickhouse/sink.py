@@ -306,8 +306,11 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         for name, write in self._swaps.items():
             loaded = await find_storage(self._db, write.name)
             if loaded is None or describe_loss(write.name, loaded, state):
-                remedy = ("to load it again, ", self.context.refresh)
-                raise Permanent(f"the rows that were loaded for {name!r} are gone", code="sink-behind", remedy=remedy)
+                raise Permanent(
+                    f"the rows that were loaded for {name!r} are gone",
+                    code="sink-behind",
+                    remedy=("to load it again, ", self.context.refresh),
+                )
             await self._claim_mirror(name, write)
             replaced = StagedWrite(name, write.layout, (), replaces=True)
             await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)

@@ -79,8 +79,11 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if (field := _REQUIRED_FIELDS.get(self.type)) and not getattr(self, field):
-            remedy = "token = {secret = NAME}" if field == "token" else f"add {field}"
-            raise InvalidOption(field, "is missing", remedy=remedy)
+            raise InvalidOption(
+                field,
+                "is missing",
+                remedy="token = {secret = NAME}" if field == "token" else f"add {field}",
+            )
         if self.type == "basic" and not (self.user or self.password):
             raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}")
         if self.type == "oauth2" and self.client_secret is None and self.refresh_token is None:

@@ -131,8 +131,12 @@ class HttpSource(Source[HttpOptions], ReadsParents):
         rest = dict(position or {})
         if rest.get("done"):
             return
-        server_filters = not self.options.all_placeholders.isdisjoint({"since", "until"})
-        selection = TimeFilter(context, self.options.formats, server_filters=server_filters, layout=rest.pop("as", ""))
+        selection = TimeFilter(
+            context,
+            self.options.formats,
+            server_filters=not self.options.all_placeholders.isdisjoint({"since", "until"}),
+            layout=rest.pop("as", ""),
+        )
         began = rest.pop("began", _format_timestamp(self.context.clock()))
         async with contextlib.aclosing(self._read_batches(selection, rest)) as batches:
             async for batch in batches:

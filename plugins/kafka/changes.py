@@ -155,8 +155,14 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         layout = events[0].layout if events else None
         rows = [event.row for event in events if event.layout is layout and event.operation != "d"]
         records = [row | {CHANGE: "read"} for row in rows if UNCHANGED not in row]
-        schema = build_record_schema(layout.schema if layout else Schema(), mirrors=context.changes.mirrors)
-        yield Batch(self.options.stream or table, records, None, None, schema=schema, change=ChangeStep(is_page=True))
+        yield Batch(
+            self.options.stream or table,
+            records,
+            None,
+            None,
+            schema=build_record_schema(layout.schema if layout else Schema(), mirrors=context.changes.mirrors),
+            change=ChangeStep(is_page=True),
+        )
 
     def read_rows(self, stream: str, selection: RowSelection, context: CollectContext) -> AsyncGenerator[Batch, None]:
         del stream, selection, context

@@ -179,8 +179,12 @@ def _choose_decimal(own: Type, declaration: str) -> Spelling:
         return {"scale": scale, "value": _pack_integer(int(number.scaleb(scale, _EXACT)))}
 
     if own.precision is None:
-        fields = [_build_part("int32", "scale"), _build_part("bytes", "value")]
-        schema = _name_schema("struct", names.VARIABLE_DECIMAL, doc="Variable scaled decimal", fields=fields)
+        schema = _name_schema(
+            "struct",
+            names.VARIABLE_DECIMAL,
+            doc="Variable scaled decimal",
+            fields=[_build_part("int32", "scale"), _build_part("bytes", "value")],
+        )
         return Spelling(schema, spell_variable, spell_variable(0))
     parameters = {"scale": str(own.scale)}
     if declaration != "money":

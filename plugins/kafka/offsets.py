@@ -102,7 +102,12 @@ def plan_shards(ranges: Sequence[TopicRange], max_shards: int) -> list[ShardPlan
             groups[lightest].append(partition)
             weights[lightest] += sizes[partition]
         for group, weight in zip(groups, weights, strict=True):
-            start = topic.start.select_partitions(sorted(group)).to_json()
-            end = topic.end.select_partitions(sorted(group)).to_json()
-            shards.append(ShardPlan(key=str(len(shards)), start=start, end=end, weight=weight))
+            shards.append(
+                ShardPlan(
+                    key=str(len(shards)),
+                    start=topic.start.select_partitions(sorted(group)).to_json(),
+                    end=topic.end.select_partitions(sorted(group)).to_json(),
+                    weight=weight,
+                )
+            )
     return shards

@@ -399,8 +399,11 @@ class TableEdit:
             flags = pa.array(gone, pa.bool_())
             self._change_rows(file, pa.table({"old": flags, "gone": flags}))
         if wanted.total():
-            remedy = ("to load it again, ", self._table.context.refresh)
-            raise Permanent("the table has no row with the values of a deleted one", code="sink-behind", remedy=remedy)
+            raise Permanent(
+                "the table has no row with the values of a deleted one",
+                code="sink-behind",
+                remedy=("to load it again, ", self._table.context.refresh),
+            )
 
     def compact_files(self, threshold: int) -> None:
         """Merge the small files of each partition that has at least `threshold` of them."""

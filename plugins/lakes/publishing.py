@@ -51,12 +51,14 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     """Put files one after the other. Raises Permanent if their columns conflict."""
     listed = list(parts)
     last = next((part for part in reversed(listed) if part.columns), StagedRows())
-    columns = unify_columns([part.columns for part in listed])
-    written = sorted({name for part in listed for name in part.written})
-    files = [file for part in listed for file in part.files]
-    exact_types = merge_exact_types(part.exact_types for part in listed)
-    deletes = sum(part.deletes for part in listed)
-    return replace(last, columns=columns, written=written, files=files, exact_types=exact_types, deletes=deletes)
+    return replace(
+        last,
+        columns=unify_columns([part.columns for part in listed]),
+        written=sorted({name for part in listed for name in part.written}),
+        files=[file for part in listed for file in part.files],
+        exact_types=merge_exact_types(part.exact_types for part in listed),
+        deletes=sum(part.deletes for part in listed),
+    )
 
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
@@ -139,8 +141,11 @@ class TablePublisher:
             # The clock keeps markers rising even if the state was lost.
             last = max(record.marker, pending[name].marker if name in pending else 0)
             pending[name] = replace(commit, marker=max(last + 1, int(table.context.clock() * 1e6)))
-            written = sorted({*record.written, *commit.staged.written})
-            tables[name] = replace(record, generation=generation, written=written)
+            tables[name] = replace(
+                record,
+                generation=generation,
+                written=sorted({*record.written, *commit.staged.written}),
+            )
         return replace(state, tables=tables, pending=pending)
 
     def add_changes(self, state: TaskState, commits: Mapping[str, PendingCommit], generation: int) -> TaskState:
@@ -157,8 +162,11 @@ class TablePublisher:
             if not (commit.replaces or TRUNCATION.files[0] in commit.staged.files or self.is_due(state, name)):
                 waiting[name] = replace(commit, waits_since=commit.waits_since or self.get_table(name).context.clock())
                 self._snapshots.pop((name, state.tables[name].marker), None)
-        pending = {name: commit for name, commit in state.pending.items() if name not in waiting}
-        return replace(state, pending=pending, waiting=waiting)
+        return replace(
+            state,
+            pending={name: commit for name, commit in state.pending.items() if name not in waiting},
+            waiting=waiting,
+        )
 
     def compute_due_time(self, state: TaskState, name: str) -> float:
         """Return when a table takes its next changes. During a load, its key may change, so nothing waits."""
@@ -207,8 +215,12 @@ class TablePublisher:
                 commit = _spare_foreign_rows(table, commit)
             choose_schema(table, snapshot, commit)
         if record.written and {*commit.staged.written} - {*record.written}:
-            is_own = bool(table.context.scope) or (record.is_owned and not self.folder.list_other_writers())
-            protect_added_values(table, record, commit.staged, is_own=is_own)
+            protect_added_values(
+                table,
+                record,
+                commit.staged,
+                is_own=bool(table.context.scope) or (record.is_owned and not self.folder.list_other_writers()),
+            )
         return record, commit
 
     def _check_continuation(self, name: str, record: TableRecord, commit: PendingCommit) -> None:
@@ -269,8 +281,11 @@ class TablePublisher:
                 table.store.remove_files(edit.written)
                 if (now := table.load()) and now.version != (snapshot and snapshot.version):
                     continue
-                remedy = ("restore it, or ", table.context.refresh)
-                raise Permanent(f"{table.options.path}: {error}", code="sink-lost", remedy=remedy) from None
+                raise Permanent(
+                    f"{table.options.path}: {error}",
+                    code="sink-lost",
+                    remedy=("restore it, or ", table.context.refresh),
+                ) from None
             if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
                 charged = replace(change, removed=()) if commit.replaces else change  # waiting would not save a load
                 record = pacing.charge_commit(record, charged, table.options, table.context.clock())
@@ -401,8 +416,11 @@ def _require_earlier_commits(
     table: LakeTable[Any], snapshot: Snapshot | None, commit: PendingCommit, record: TableRecord
 ) -> None:
     if commit.continues and not commit.replaces and (loss := describe_loss(snapshot, record, min_rows=1)):
-        remedy = ("to load it again, ", table.context.refresh)
-        raise Permanent(f"{table.options.path}: {loss}", code="sink-behind", remedy=remedy)
+        raise Permanent(
+            f"{table.options.path}: {loss}",
+            code="sink-behind",
+            remedy=("to load it again, ", table.context.refresh),
+        )
 
 
 def describe_loss(snapshot: Snapshot | None, record: TableRecord, *, min_rows: int) -> str:

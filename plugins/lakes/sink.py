@@ -238,8 +238,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             stored = Schema()
             if snapshot:
                 stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
-            is_new = snapshot is None or not (keeps_columns or snapshot.is_user_table())
-            partition = self._choose_partition(batch, snapshot, is_new=is_new)
+            partition = self._choose_partition(
+                batch,
+                snapshot,
+                is_new=snapshot is None or not (keeps_columns or snapshot.is_user_table()),
+            )
             partition = [*dict.fromkeys([self.context.scope.column, *partition])] if self.context.scope else partition
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known = stored.index_fields()

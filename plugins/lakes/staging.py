@@ -322,12 +322,10 @@ class RowBuffer:
         deletes = self._deletes
         self._files = []
         self._deletes = 0
-        columns = format_columns(self._list_columns(), ())
-        key = self.spell_names(self.key)
         return StagedRows(
-            columns=columns,
+            columns=format_columns(self._list_columns(), ()),
             written=sorted(self._written),
-            key=key,
+            key=self.spell_names(self.key),
             source_key=self.spell_names(self.source_key),
             partition=self._partition,
             files=files,

@@ -168,8 +168,10 @@ class ChangeCollections:
             key = batch.schema.key if self.context.mode == "upsert" else ()
             key = ("_id",) if key and self._scope else key
             await self._create_key_index(target, key)
-            appends = self.context.mode != "upsert" and not step.load
-            await self._visible[name].claim_fields(batch.records, appends=appends)
+            await self._visible[name].claim_fields(
+                batch.records,
+                appends=self.context.mode != "upsert" and not step.load,
+            )
             for record, data in zip(batch.records, documents, strict=True):
                 self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
             self.count += len(documents)

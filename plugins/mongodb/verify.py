@@ -28,8 +28,12 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
     generation, run = max([*runs, tuple(state.get("bookmarked", (0, "")))])
-    bookmarks = state.get("bookmarks", "")
-    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run, bookmarks=bookmarks)
+    return SinkHistory(
+        identity=state.get("identity", ""),
+        generation=generation,
+        run=run,
+        bookmarks=state.get("bookmarks", ""),
+    )
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:
@@ -38,8 +42,11 @@ async def read_content(target: Collection, task: str) -> SinkContent:
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
-    is_foreign = other is not None or documents > known or bool(documents and state.get("joined"))
-    return SinkContent(history=history, has_records=bool(documents or state.get("pending")), is_foreign=is_foreign)
+    return SinkContent(
+        history=history,
+        has_records=bool(documents or state.get("pending")),
+        is_foreign=other is not None or documents > known or bool(documents and state.get("joined")),
+    )
 
 
 async def is_collection_shared(target: Collection, task: str) -> bool:

@@ -49,8 +49,7 @@ async def read_privileges(db: Database, schema: str | None, *, is_mariadb: bool)
     schema = schema or _decode_text((await db.fetch_rows("SELECT DATABASE()"))[0][0]) or ""
     grants = await read_grants(db)
     # The catalogue of MySQL ignores the wildcards in a role's grants, and SHOW GRANTS does not say whose a grant is.
-    has_wildcards = is_mariadb or all(" ON " in grant for grant in grants)
-    return collect_privileges(grants, schema, has_wildcards=has_wildcards)
+    return collect_privileges(grants, schema, has_wildcards=is_mariadb or all(" ON " in grant for grant in grants))
 
 
 async def _find_hidden_kinds(

@@ -867,8 +867,12 @@ class MysqlReader(DigestingReader[Mysql]):
             convert = JsonText
         elif own == "decimal" and convert is None and "zerofill" in column.declaration:
             convert = _strip_zerofill
-        is_large = column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000)
-        return msgspec.structs.replace(column, to_json=convert, driver_kind=kind, is_large=is_large)
+        return msgspec.structs.replace(
+            column,
+            to_json=convert,
+            driver_kind=kind,
+            is_large=column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000),
+        )
 
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         parts = ", ".join(f"ifnull(sha2(CAST({column.select} AS BINARY), 224), '')" for column in columns)

@@ -851,8 +851,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         key = known.key if known else []
         described = await relation.describe_table(db, self.options.schema, table, key, children=False)
         unpublished = known.explain_unpublished_columns() if known else {}
-        columns = {name: column for name, column in described.columns.items() if name not in unpublished}
-        described = replace(described, columns=columns, primary_key=tuple(key), keyless=not key)
+        described = replace(
+            described,
+            columns={name: column for name, column in described.columns.items() if name not in unpublished},
+            primary_key=tuple(key),
+            keyless=not key,
+        )
         return described.filter_rows(known.row_filter) if known and known.row_filter else described
 
     async def list_unread_columns(self, stream: str) -> dict[str, str]:

@@ -1212,8 +1212,11 @@ def _build_table_schema(
 
 
 def _declare_column(column: Column, declaration: str) -> Column:
-    value_type = postgresql_types.from_native_type(declaration)
-    return msgspec.structs.replace(column, value_type=value_type, native=(postgresql_types.SYSTEM, declaration))
+    return msgspec.structs.replace(
+        column,
+        value_type=postgresql_types.from_native_type(declaration),
+        native=(postgresql_types.SYSTEM, declaration),
+    )
 
 
 def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensions: int) -> Column:  # noqa: FBT001 -- a row of the catalogue

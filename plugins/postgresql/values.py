@@ -40,9 +40,12 @@ def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
         return replace(column, to_json=JsonText)
     if own.kind in ("boolean", "binary", *INTEGER_RANGES, *FLOAT_KINDS):
         return replace(column, driver_kind=own.kind)
-    select = column.quoted if column.select == column.quoted else f"{column.quoted}{cast}::text"
-    is_large = own.kind == "text" and (own.length is None or own.length > 1000)
-    return replace(column, select=select, to_json=_choose_decoder(own), is_large=is_large)
+    return replace(
+        column,
+        select=column.quoted if column.select == column.quoted else f"{column.quoted}{cast}::text",
+        to_json=_choose_decoder(own),
+        is_large=own.kind == "text" and (own.length is None or own.length > 1000),
+    )
 
 
 def build_row_hash(columns: Sequence[Column]) -> str:

@@ -95,8 +95,11 @@ class SqlOptions(PluginOptions, kw_only=True):
                 "password", "is part of the URL", remedy='remove it there, and set password = { secret = "NAME" }'
             ) from None
         except ValueError as error:
-            allowed = None if isinstance(error, InvalidParameter) else list_example_urls()
-            raise InvalidOption("url", str(error), allowed=allowed) from None
+            raise InvalidOption(
+                "url",
+                str(error),
+                allowed=None if isinstance(error, InvalidParameter) else list_example_urls(),
+            ) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.parsed_url.path and self.password:

@@ -250,8 +250,12 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
         """
         fields = ("not_null", "defaulted", "generated", "frozen")
         sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
-        assigned = frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers)))
-        return cls(**sets, unique_indexes=unique_indexes, has_triggers=bool(triggers), assigned=assigned)
+        return cls(
+            **sets,
+            unique_indexes=unique_indexes,
+            has_triggers=bool(triggers),
+            assigned=frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers))),
+        )
 
 
 def find_assigned_columns(code: str) -> set[str]:

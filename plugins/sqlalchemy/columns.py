@@ -131,8 +131,12 @@ def choose_field(field: Field, system: str) -> Field:
     own = field.type
     if own.kind in types.INTEGER_RANGES and own.kind != "uint64":
         own = types.INT64
-    native = field.native if field.native and field.native[0] == system else None
-    return replace(field, type=own, nullable=True, native=native)
+    return replace(
+        field,
+        type=own,
+        nullable=True,
+        native=field.native if field.native and field.native[0] == system else None,
+    )
 
 
 def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str:

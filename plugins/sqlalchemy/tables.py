@@ -431,8 +431,11 @@ class DestinationTable:
             except ValueError as error:
                 cause = "" if self._context.scope else f" ({error})"  # it may quote a value of another scope
                 problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own}{cause}"
-                remedy = ("name its type in the sink's `types`, and ", self._context.refresh)
-                raise Permanent(problem, code="schema-changed", remedy=remedy) from None
+                raise Permanent(
+                    problem,
+                    code="schema-changed",
+                    remedy=("name its type in the sink's `types`, and ", self._context.refresh),
+                ) from None
         return loaded
 
     def _change_rows(

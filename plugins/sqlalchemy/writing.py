@@ -181,9 +181,13 @@ class Writer:
         if new and self.open_table(name=name).list_endangered_columns(task, new, upserts=upserts):
             table = self.open_table(name=name)  # another shard may have been first
             filled = table.list_endangered_columns(task, new, upserts=upserts)
-            is_own = table.is_owned_by(task)
-            defaulted = table.list_defaulted_columns()
-            check_added_values(f"table {name!r}", filled, self._context.warn, is_own=is_own, defaulted=defaulted)
+            check_added_values(
+                f"table {name!r}",
+                filled,
+                self._context.warn,
+                is_own=table.is_owned_by(task),
+                defaulted=table.list_defaulted_columns(),
+            )
         if batch.records:
             checked |= new
 
@@ -345,8 +349,12 @@ class Writer:
                     load.key = [*write.key]
                     load.rows += self._stage_chunk(state, write.chunk)
                 elif run.is_staged:
-                    rows = self._stage_chunk(state, write.chunk)
-                    change = TableChange(table=write.table, rows=rows, columns=[*write.fields], key=[*write.key])
+                    change = TableChange(
+                        table=write.table,
+                        rows=self._stage_chunk(state, write.chunk),
+                        columns=[*write.fields],
+                        key=[*write.key],
+                    )
                     task.stage_rows(shard, change)
                 else:
                     table = tables[write.table]
@@ -410,8 +418,11 @@ class Writer:
 
     def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:
         if task.loads.get(table, ("",))[0] != load:
-            remedy = ("to load it again, ", self._context.refresh)
-            raise Permanent(f"the rows that were loaded for {table!r} are gone", code="sink-behind", remedy=remedy)
+            raise Permanent(
+                f"the rows that were loaded for {table!r} are gone",
+                code="sink-behind",
+                remedy=("to load it again, ", self._context.refresh),
+            )
         return task.loads[table][1]
 
     def _swap_load(self, state: TargetState, table: DestinationTable, load: str) -> None:
@@ -561,8 +572,11 @@ class Writer:
 
     def read_content(self, task: str) -> SinkContent:
         table = self.open_table()
-        history = self.read_history(task)
-        return SinkContent(history=history, has_records=table.count_rows(1) > 0, is_foreign=table.is_foreign(task))
+        return SinkContent(
+            history=self.read_history(task),
+            has_records=table.count_rows(1) > 0,
+            is_foreign=table.is_foreign(task),
+        )
 
     def write_identity(self, task: str, identity: str) -> None:
         self._store.change_state(lambda state: setattr(state.get_task(task), "identity", identity))

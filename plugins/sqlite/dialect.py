@@ -597,9 +597,12 @@ def _has_rowid_key(columns: Sequence[Row], indexes: Sequence[Row]) -> bool:
 
 
 def _declare_column(column: Column, declaration: str, *, nullable: bool) -> Column:
-    value_type = sqlite_types.from_native_type(declaration)
-    native = (sqlite_types.SYSTEM, declaration)
-    return msgspec.structs.replace(column, value_type=value_type, native=native, nullable=nullable)
+    return msgspec.structs.replace(
+        column,
+        value_type=sqlite_types.from_native_type(declaration),
+        native=(sqlite_types.SYSTEM, declaration),
+        nullable=nullable,
+    )
 
 
 def _decode_json(count: Callable[[str, int], None], typed: bool, value: Any) -> Any:  # noqa: FBT001 -- for partial

@@ -334,11 +334,19 @@ def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteR
         raise Permanent(f"{request.url.partition('?')[0]}: redirects to {new.scheme}:, which is not HTTP", code="url")
     url = f"{new.scheme}://{new.host_port_subcomponent}{new.raw_path_qs}"
     if status not in (307, 308):
-        headers = {name: value for name, value in request.headers.items() if name.lower() != "content-type"}
-        request = msgspec.structs.replace(request, method="GET", body=None, headers=headers)
+        request = msgspec.structs.replace(
+            request,
+            method="GET",
+            body=None,
+            headers={name: value for name, value in request.headers.items() if name.lower() != "content-type"},
+        )
     if is_same_origin(old, new):
         return msgspec.structs.replace(request, url=url)
     if request.body is not None:
         raise Permanent(f"{old.origin()} redirects a form to {new.origin()}, which is refused", code="redirects")
-    is_anonymous = request.is_anonymous or request.is_scripted
-    return msgspec.structs.replace(request, url=url, headers={}, is_anonymous=is_anonymous)
+    return msgspec.structs.replace(
+        request,
+        url=url,
+        headers={},
+        is_anonymous=request.is_anonymous or request.is_scripted,
+    )

@@ -146,8 +146,13 @@ class ItemRecorder:
         """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
         filled = [name for name, value in record.items() if name not in self._implied and has_value(value)]
         digest = self._digest_record(record, page) if self._key or key is None else key[:16]
-        listed = self._digest_record(item.fields, page) if self._options.detail else ""
-        state = ItemState(page, digest, sys.intern("\t".join(filled)), item.link or "", listed=listed)
+        state = ItemState(
+            page,
+            digest,
+            sys.intern("\t".join(filled)),
+            item.link or "",
+            listed=self._digest_record(item.fields, page) if self._options.detail else "",
+        )
         try:
             if item.error:
                 raise ValueError(item.error)

@@ -138,8 +138,13 @@ class DrainBar:
 
     def update(self, name: str, drain: DrainProgress) -> None:
         share = compute_drain_progress(drain)
-        figures = format_remaining_work(drain)
-        self.progress.update(self.row, description=name, completed=share, figures=figures, refresh=True)
+        self.progress.update(
+            self.row,
+            description=name,
+            completed=share,
+            figures=format_remaining_work(drain),
+            refresh=True,
+        )
 
     def close(self) -> None:
         self.progress.stop()

@@ -34,8 +34,11 @@ def describe_manifest(file: Path) -> ConnectorDetails:
     except yaml.YAMLError as error:
         raise UsageError(f"{file}: not valid YAML: {' '.join(str(error).split())}") from None
     names = (_find_stream_name(manifest, stream) for stream in get_part(manifest, "streams", list))
-    options = parse_manifest_options(text.encode())
-    return ConnectorDetails(plugin="airbyte", options=options, streams=[name for name in names if name])
+    return ConnectorDetails(
+        plugin="airbyte",
+        options=parse_manifest_options(text.encode()),
+        streams=[name for name in names if name],
+    )
 
 
 def _find_stream_name(manifest: Any, stream: Any) -> str:

@@ -183,9 +183,12 @@ class Endpoints:
         self, settings: Mapping[str, Any], *, follow: bool = False, keep_slot: bool = False
     ) -> CopyArguments:
         texts = tuple(f"{key}={format_json(value)}" for key, value in {**self._settings, **settings}.items())
-        source = self._addresses["source"]
         return CopyArguments(
-            source=source, sink=self._addresses["sink"], settings=texts, follow=follow, keep_slot=keep_slot
+            source=self._addresses["source"],
+            sink=self._addresses["sink"],
+            settings=texts,
+            follow=follow,
+            keep_slot=keep_slot,
         )
 
     # ---- plugins in this process

@@ -140,8 +140,13 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
     if (stored := await client.find_task_by_spec(spec)) is None:
         (new,) = await client.plan_task(spec)
         missing = tuple(f"waits for the task {task.name.partition('.')[0]}," for task in earlier)
-        warnings = [warning for warning in new.warnings if not warning.startswith(missing)]
-        return TaskPlan(name=name, tenant=tenant, action="create", warnings=warnings, losses=new.losses)
+        return TaskPlan(
+            name=name,
+            tenant=tenant,
+            action="create",
+            warnings=[warning for warning in new.warnings if not warning.startswith(missing)],
+            losses=new.losses,
+        )
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
         # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
         unlinked = {key: value for key, value in spec.items() if key != "after"}

@@ -261,9 +261,12 @@ class TaskBars:
                 self.rows[task.id] = self.progress.add_task(get_task_label(task), total=None, figures="")
             progress = task.run.progress if task.run else None
             share = 1.0 if task.state == "succeeded" else progress
-            figures = format_task_line(task, trouble).removeprefix(get_task_label(task)).strip()
-            total = None if share is None else 1.0
-            self.progress.update(self.rows[task.id], total=total, completed=share or 0.0, figures=figures)
+            self.progress.update(
+                self.rows[task.id],
+                total=None if share is None else 1.0,
+                completed=share or 0.0,
+                figures=format_task_line(task, trouble).removeprefix(get_task_label(task)).strip(),
+            )
         self.progress.refresh()
 
     def close(self) -> None:

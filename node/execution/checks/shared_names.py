@@ -188,9 +188,11 @@ class _NameSearch:
         await self.list_tables()
         source = await self._open_source()
         if isinstance(source, FollowsLog):
-            request = self._plugins.build_request()
             context = CollectContext(
-                request=request, shard=ShardPlan(key="0"), changes=self._build_change_context(), is_preview=True
+                request=self._plugins.build_request(),
+                shard=ShardPlan(key="0"),
+                changes=self._build_change_context(),
+                is_preview=True,
             )
             pages = [page async for page in source.preview_table(table, context)]
             return pages[0] if pages and (pages[0].records or source.declares_fields) else None

@@ -257,6 +257,11 @@ class ReplaySource(Source):
                 yield Batch(stream, [record], done, number, schema=schema)
             else:
                 fault = "was too large to be kept whole" if isinstance(record, dict) else "is not a JSON object"
-                rejected = [Rejected(record, f"{fault}; edit it and replay it again", "not-an-object")]
-                yield Batch(self._stream, [], done, number, rejected=rejected)
+                yield Batch(
+                    self._stream,
+                    [],
+                    done,
+                    number,
+                    rejected=[Rejected(record, f"{fault}; edit it and replay it again", "not-an-object")],
+                )
             done = number

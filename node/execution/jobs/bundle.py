@@ -214,8 +214,13 @@ class BundleRun:
 
     def _build_final_report(self, key: JobKey, **fields: Any) -> JobReport:
         batch = self._committed
-        counts = JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes)
-        return JobReport(key=key, token=self.plugins.facts.job.token, position=batch.end, counts=counts, **fields)
+        return JobReport(
+            key=key,
+            token=self.plugins.facts.job.token,
+            position=batch.end,
+            counts=JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes),
+            **fields,
+        )
 
 
 async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:

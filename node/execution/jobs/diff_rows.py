@@ -112,8 +112,11 @@ class StreamRows:
         stream = plugins.facts.stream or self._name
         is_full = plugins.facts.job.mode == "full"
         self.mode = plugins.facts.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
-        knows_start = is_full and self.mode == "replace" and bool(task.load_ms)
-        self.ignored = streams.list_run_fields(stream, self._steps, knows_start=knows_start)
+        self.ignored = streams.list_run_fields(
+            stream,
+            self._steps,
+            knows_start=is_full and self.mode == "replace" and bool(task.load_ms),
+        )
         self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
         self.source = await stack.enter_async_context(plugins.open_source())
         self.step = self._source_step

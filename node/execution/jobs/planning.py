@@ -442,8 +442,11 @@ def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: Stream
         return replace(
             stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings
         )
-    remedy = ("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again")
-    raise Permanent(change, code="schema", remedy=remedy)
+    raise Permanent(
+        change,
+        code="schema",
+        remedy=("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again"),
+    )
 
 
 def _is_required_stream(facts: JobFacts, name: str) -> bool:

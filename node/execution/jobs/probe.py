@@ -49,8 +49,12 @@ def build_probe_job(
     spec = TaskSpec(source=table, sink=[], tenant=info.tenant, isolated=isolated)
     if choose_probe_role(info) == "sink":
         spec = replace(spec, source={"plugin": "bench"}, sink=[table])
-    key = JobKey("try", run, "try", LIST if streams else TEST)
-    return Job(key=key, tenant=info.tenant, spec=msgspec.json.encode(spec), token=(0, "", 0))
+    return Job(
+        key=JobKey("try", run, "try", LIST if streams else TEST),
+        tenant=info.tenant,
+        spec=msgspec.json.encode(spec),
+        token=(0, "", 0),
+    )
 
 
 def get_probed_table(spec: TaskSpec) -> PluginTable:
@@ -147,8 +151,13 @@ def _describe_stream(stream: Stream) -> ConnectionStream:
     times = [field.name for field in fields if field.type.kind in ("timestamp", "datetime")]
     others = [field.name for field in fields if field.type.kind == "date" or field.type.kind in INTEGER_RANGES]
     cursor = next((name for name in times if _CHANGE_TIME.fullmatch(name.lower().replace("_", ""))), None)
-    cursors = sorted([*times, *others], key=lambda name: name != cursor)[:MAX_CURSORS]
-    return ConnectionStream(name=stream.name, records=stream.records, key=key, cursor=cursor, cursors=cursors)
+    return ConnectionStream(
+        name=stream.name,
+        records=stream.records,
+        key=key,
+        cursor=cursor,
+        cursors=sorted([*times, *others], key=lambda name: name != cursor)[:MAX_CURSORS],
+    )
 
 
 async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None:
@@ -180,9 +189,11 @@ async def _request_base_url(context: PluginContext) -> str:
 
     def build_request(credentials: Any) -> HttpRequest:
         values = {"token": credentials.token if credentials else None}
-        headers = {**(credentials.headers if credentials else {}), **render_template(options.headers, values)}
-        url = URL(options.url).update_query(render_template(options.params, values))
-        return HttpRequest(method="GET", url=url, headers=headers)
+        return HttpRequest(
+            method="GET",
+            url=URL(options.url).update_query(render_template(options.params, values)),
+            headers={**(credentials.headers if credentials else {}), **render_template(options.headers, values)},
+        )
 
     response = await HttpClient(context, options.auth).send_request(build_request)
     if response.status in (401, 403) or response.status >= 500:

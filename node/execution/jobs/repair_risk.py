@@ -42,8 +42,12 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
             )
     if differences.extra and task.is_command and identity is not None and identity.keeps_rows:
         effect = "the repair would delete rows that the copy keeps although the source no longer has them"
-        alternative = "to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'"
-        return Loss(effect=effect, tables=(place,), rows=differences.extra, alternative=alternative)
+        return Loss(
+            effect=effect,
+            tables=(place,),
+            rows=differences.extra,
+            alternative="to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'",
+        )
     if differences.extra and not differences.rows and not trusts_empty_input(facts.spec, facts.registry):
         effect = "the repair would delete all rows, because the input is empty"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)

@@ -209,8 +209,13 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
 
     if plugins.facts.job.hints.get(TABLES_HINT):
         return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
-    stream = str(plugins.facts.job.hints.get(STREAM_HINT, ""))
-    result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False, stream=stream)
+    result = await read_sample(
+        plugins,
+        MAX_RECORDS,
+        timeout=TRIAL_TIMEOUT,
+        queues=False,
+        stream=str(plugins.facts.job.hints.get(STREAM_HINT, "")),
+    )
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
     result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
     result.columns = {

@@ -525,8 +525,11 @@ def decode_identity(text: str) -> TaskIdentity | None:
         identity = msgspec.json.decode(text, type=TaskIdentity)
     except msgspec.DecodeError:
         return None
-    state = "the copy and the tables, collections or keys whose names begin with _collect"
-    require_state_format(identity.state_format, place="the destination", state=state)
+    require_state_format(
+        identity.state_format,
+        place="the destination",
+        state="the copy and the tables, collections or keys whose names begin with _collect",
+    )
     return identity
 
 
@@ -580,5 +583,9 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
     if conflict.acceptance and not is_same_remedy and (accept := str(facts.suggest_rerun("accept-sink"))):
         sentences.append(f"To {conflict.acceptance}, {accept}")
-    fault = Fault(cause=conflict.cause, remedies=tuple(remedies))
-    return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation, fault=fault)
+    return SinkConflict(
+        ". ".join(sentences),
+        code=conflict.code,
+        generation=generation,
+        fault=Fault(cause=conflict.cause, remedies=tuple(remedies)),
+    )

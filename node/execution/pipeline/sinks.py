@@ -223,14 +223,13 @@ class ShardSinks:
             list_hidden=self._plugins.list_hidden_fields,
         )
         ordinal = 1 + len(self._facts.spec.transform) + index
-        versions = create_version_filter(self._plugins, index)
         self._sinks.append(
             ShardSink(
                 plugin,
                 self.step,
                 ordinal,
                 earlier_rejects,
-                versions=versions,
+                versions=create_version_filter(self._plugins, index),
                 warn=self._plugins.notices.warn,
                 cipher=self._facts.checkpoints,
             )
@@ -401,8 +400,11 @@ class ShardSinks:
             try:
                 await sink.plugin.shutdown()
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
-                task = self._facts.job.key.task
-                self._plugins.process_host.log("a sink failed to close", error=type(error).__name__, task=task)
+                self._plugins.process_host.log(
+                    "a sink failed to close",
+                    error=type(error).__name__,
+                    task=self._facts.job.key.task,
+                )
         self._sinks = []
 
 

@@ -85,5 +85,4 @@ class TableStopsStage(Stage):
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
         """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
-        retries = mirrors and not self.plugins.facts.spec.source.get("temporary_slot")
-        return TableStops(retries=retries)
+        return TableStops(retries=mirrors and not self.plugins.facts.spec.source.get("temporary_slot"))

@@ -250,8 +250,14 @@ class FilteredRows:
             origins = [(keys.origins or ())[index] for index in indexes]
             field = self._facts.trace_cursor_field() or section.field
             records = [{field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
-        schema = Schema(narrowed.schema.fields, tuple(self._key))
-        return Batch(batch.stream, records, batch.start, batch.start, schema=schema, removes=True)
+        return Batch(
+            batch.stream,
+            records,
+            batch.start,
+            batch.start,
+            schema=Schema(narrowed.schema.fields, tuple(self._key)),
+            removes=True,
+        )
 
     def _warn_of_shared_key(self, problem: str, remedy: str) -> None:
         self._plugins.notices.warn(

@@ -53,8 +53,13 @@ def name_table_stream(facts: JobFacts, table: str) -> str:
 
 
 def _locate_copy(facts: JobFacts, table: str, limit: int | None = None) -> CopyContext:
-    stream = name_table_stream(facts, table)
-    return CopyContext(task=facts.job.key.task, stream=stream, mode="upsert", changes=True, count_limit=limit)
+    return CopyContext(
+        task=facts.job.key.task,
+        stream=name_table_stream(facts, table),
+        mode="upsert",
+        changes=True,
+        count_limit=limit,
+    )
 
 
 async def _count_rows(

@@ -237,8 +237,11 @@ class Runner:
         """
         reports = self._unleased[job.key] = asyncio.Queue()
         try:
-            scopes = self.memory.find_scopes(job, decode_job_spec(job.spec))
-            self._pool.submit_job(self._attach_tenant_policy(job), timeout=seconds, scopes=scopes)
+            self._pool.submit_job(
+                self._attach_tenant_policy(job),
+                timeout=seconds,
+                scopes=self.memory.find_scopes(job, decode_job_spec(job.spec)),
+            )
             async with asyncio.timeout(2 * seconds):
                 return await reports.get()
         except TimeoutError:

@@ -174,8 +174,12 @@ class OidcClient:
 
     async def _fetch_user_info(self, url: str, access_token: str) -> dict[str, Any]:
         """Fetch the claims that a provider may leave out of the ID token (OpenID Connect Core 5.3 and 5.4)."""
-        headers = {"Authorization": f"Bearer {access_token}", "Accept": "application/json"}
-        claims = await self._request_json("GET", url, dict[str, Any], headers=headers)
+        claims = await self._request_json(
+            "GET",
+            url,
+            dict[str, Any],
+            headers={"Authorization": f"Bearer {access_token}", "Accept": "application/json"},
+        )
         if "sub" not in claims:
             raise _build_provider_error(
                 f"its UserInfo endpoint says {str(claims.get('error', 'nothing about a person'))[:100]!r}"

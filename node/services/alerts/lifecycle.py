@@ -104,5 +104,9 @@ def begin_delivery(alert: Alert, last: AlertDelivery | None, now: datetime) -> A
     delivery = AlertDelivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
     if last is None or last.outcome == "sent":
         return delivery
-    uncertain = last.state == alert.state and (last.uncertain or last.outcome == "sending")
-    return replace(delivery, failures=last.failures, uncertain=uncertain, error=last.error)
+    return replace(
+        delivery,
+        failures=last.failures,
+        uncertain=last.state == alert.state and (last.uncertain or last.outcome == "sending"),
+        error=last.error,
+    )

@@ -166,8 +166,7 @@ class AlertSteward:
         ended = replace(begun, outcome="sent", failures=0, error=None)
         if error := await self._try_deliver_alert(receiver_name, receiver, alert, repeat=begun.uncertain):
             unsure = begun.uncertain or error.uncertain
-            failures = begun.failures + 1
-            ended = replace(begun, outcome="failed", failures=failures, uncertain=unsure, error=str(error))
+            ended = replace(begun, outcome="failed", failures=begun.failures + 1, uncertain=unsure, error=str(error))
         with contextlib.suppress(Refused):
             await self._store.deliveries.put({key: ended})
 

@@ -190,9 +190,12 @@ class AuditJournal:
         async def expire_under_lock() -> int:
             await self.flush()
             async with self._lock:
-                now = format_timestamp(read_wall_ms())
                 return await asyncio.to_thread(
-                    self.chain.expire_tenant_entries, tenant, before=before, now=now, plan=plan
+                    self.chain.expire_tenant_entries,
+                    tenant,
+                    before=before,
+                    now=format_timestamp(read_wall_ms()),
+                    plan=plan,
                 )
 
         return await asyncio.shield(expire_under_lock())

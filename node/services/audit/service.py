@@ -158,9 +158,12 @@ class AuditService(Service):
         An unchanged head is sent again each day, because members forget it after a week.
         """
         chain = self._journal.chain
-        node = f"{self.host.core.me}/{self._process}"
-        day = int(time.time() // DAY)
-        head = AuditHead(node=node, day=day, number=chain.number, hash=chain.hash)
+        head = AuditHead(
+            node=f"{self.host.core.me}/{self._process}",
+            day=int(time.time() // DAY),
+            number=chain.number,
+            hash=chain.hash,
+        )
         if not chain.number or head == self._shared:
             return
         self._shared_at = read_boottime()

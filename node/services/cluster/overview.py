@@ -128,8 +128,11 @@ class ClusterOverview:
 
     async def fetch_overview(self) -> MeshOverview:
         cluster, parts = await asyncio.gather(self.fetch_cluster(), self._host.ask_live_nodes(ReadRecordRates()))
-        history = [round(rate, 1) for rate in sum_histories(filter(None, parts.values()))]
-        return MeshOverview(**msgspec.structs.asdict(cluster), history=history, history_step=HISTORY_STEP)
+        return MeshOverview(
+            **msgspec.structs.asdict(cluster),
+            history=[round(rate, 1) for rate in sum_histories(filter(None, parts.values()))],
+            history_step=HISTORY_STEP,
+        )
 
     async def fetch_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
         """Fetch the tasks that are furthest behind. Each node finds its own while it scans for alerts."""

@@ -146,13 +146,12 @@ class Mirror:
         return findings
 
     def _build_finding(self, table: str, mismatch: RowDifference, *, repair: bool) -> Finding:
-        remedy = "" if repair else "collect cluster verify --repair"
         return Finding(
             kind="store",
             task=mismatch.task,
             what=f"{self._name}: {mismatch.id} in {table} {mismatch.how}",
             repaired=repair,
-            remedy=remedy,
+            remedy="" if repair else "collect cluster verify --repair",
         )
 
     # ---- what has to be written

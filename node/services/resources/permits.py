@@ -88,9 +88,12 @@ class PermitQueue:
         claim = self.open.pop(request, None)
         if setting.adaptive and outcome and claim:
             # An unused limit must not grow.
-            ceiling = setting.max if self.waiting else min(self._adaptive.value, setting.max)
             self._adaptive.record_response(
-                outcome[0], overloaded=outcome[1], began=claim.round, ceiling=ceiling, now=now
+                outcome[0],
+                overloaded=outcome[1],
+                began=claim.round,
+                ceiling=setting.max if self.waiting else min(self._adaptive.value, setting.max),
+                now=now,
             )
 
     def drop_expired_claims(self, now: float) -> None:

@@ -149,10 +149,9 @@ class SecretDistribution:
         """Store a value on these nodes or on all, or with None delete it."""
         host = self._host
         known = self.catalog.get(name.encode())
-        at_ms = max(read_wall_ms(), known.at_ms + 1 if known else 0)
         version = SecretVersion(
             name=name,
-            at_ms=at_ms,
+            at_ms=max(read_wall_ms(), known.at_ms + 1 if known else 0),
             node=host.core.me,
             deleted=value is None,
             nodes=nodes,

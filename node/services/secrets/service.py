@@ -178,12 +178,11 @@ async def _read_secret(request: web.Request) -> SecretBody:
         problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
     for index, host in enumerate(body.hosts or ()):
         if not _is_host_pattern(host):
-            allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
             problems.add(
                 f"/hosts/{index}",
                 "is not a host",
                 value=host,
-                allowed=allowed,
+                allowed=["api.example.com", "*.example.com", "192.0.2.7"],
                 remedy="give a name or an address without scheme, port and path",
             )
     problems.refuse_if_invalid("the secret")

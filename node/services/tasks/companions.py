@@ -26,13 +26,12 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
     place = locate_companion(task.id, task.group.tenant, kind)
     store.driver.compactor.restore_batch(place.slot, place.batch)
     if (companion := find_companion(store, task, kind, deleted=True)) is None:
-        content = hashlib.blake2b(spec, digest_size=12).hexdigest()
         submission = Submission(
             slot=place.slot,
             batch=place.batch,
             ids=[str(place)],
             specs=[spec],
-            content=content,
+            content=hashlib.blake2b(spec, digest_size=12).hexdigest(),
             name=f"{task.id}.{kind}",
         )
         origin = SubmitOrigin(

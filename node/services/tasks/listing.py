@@ -172,8 +172,10 @@ class TaskLists:
         page = await self._fetch_sorted_page(TaskSelector(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
         by_cause = group_by(page.items, lambda task: normalize_error(_get_failure_cause(task)))
         ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
-        groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
-        return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))
+        return FailureSummary(
+            groups=[_group_failures(cause, tasks) for cause, tasks in ranked],
+            more=bool(page.next or page.unsorted),
+        )
 
     async def fetch_page(self, selection: TaskSelector, *, limit: int, cursor: str | None = None) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
@@ -184,8 +186,7 @@ class TaskLists:
         answers, missing = await self.search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
-        items = tasks[:limit]
-        return TaskPage(items=items, next=next_cursor, partial=bool(missing), missing=missing)
+        return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
         self, selection: TaskSelector, sort: str, *, limit: int, cursor: str = "0"

@@ -264,8 +264,13 @@ class TaskLosses:
         unordered = [stream for stream in replayed if self._lacks_order(stream)]
         if not unordered:
             return []
-        effect = f"{self._name} upserts without a cursor field, so its dead letters could overwrite newer rows"
-        return [Loss(effect=effect, tables=self._name_tables(unordered, self._spec), rows=count)]
+        return [
+            Loss(
+                effect=f"{self._name} upserts without a cursor field, so its dead letters could overwrite newer rows",
+                tables=self._name_tables(unordered, self._spec),
+                rows=count,
+            )
+        ]
 
     def _map_writing_runs(self) -> dict[str, int]:
         """Map each run that has written records to the milliseconds at which it began. Replays are left out."""

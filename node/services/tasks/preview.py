@@ -200,8 +200,11 @@ class TaskPreviews:
     @handles
     async def _run_trial(self, call: RunTrial) -> Sample:
         job = build_trial_job(call.spec, uuid.uuid4().hex)
-        hints = {STREAM_HINT: call.stream, TABLES_HINT: call.tables}
-        job = msgspec.structs.replace(job, hints=hints, sink_nodes=call.sink_nodes)
+        job = msgspec.structs.replace(
+            job,
+            hints={STREAM_HINT: call.stream, TABLES_HINT: call.tables},
+            sink_nodes=call.sink_nodes,
+        )
         if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
             raise build_refusal(
                 429,

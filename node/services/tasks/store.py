@@ -123,9 +123,13 @@ def name_run(kind: str, reader: TaskReader, key: str, *, published: Iterable[str
     """
     known = {*reader.facts.runs, *(request.run for request in reader.desired.requests)}
     known |= {format_instant_after(run) for run in published if run not in known}
-    revision = reader.desired.revision + 1
     return user_facts.derive_run_id(
-        kind, reader.group.tenant, key, now_ms=read_wall_ms(), revision=revision, known=known
+        kind,
+        reader.group.tenant,
+        key,
+        now_ms=read_wall_ms(),
+        revision=reader.desired.revision + 1,
+        known=known,
     )
 
 

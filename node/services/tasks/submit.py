@@ -282,8 +282,14 @@ class TaskSubmits:
     def _place_groups(
         self, terms: SubmitTerms, key: str, specs: list[bytes], name: str | None = None
     ) -> list[Submission]:
-        slots = self._host.core.config.slots
-        return user_facts.split_submit(specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots)
+        return user_facts.split_submit(
+            specs,
+            tenant=terms.tenant,
+            key=key,
+            region=terms.region,
+            name=name,
+            slots=self._host.core.config.slots,
+        )
 
     async def _write_groups(
         self, terms: SubmitTerms, key: str, groups: list[Submission], *, reserved: int, each: bool = False

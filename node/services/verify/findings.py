@@ -128,9 +128,14 @@ def report_archive_damage(
 def report_lost_batch(node: str, slot: int, batch: str, other: str, *, repair_result: bool | None) -> Finding:
     """Report that a node has lost an archived batch that another node has."""
     where = format_slot(slot, DEFAULT_REGION)
-    remedy = "" if repair_result else "collect cluster verify --repair"
-    what = f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them"
-    return Finding(kind="archive", node=node, slot=where, what=what, repaired=bool(repair_result), remedy=remedy)
+    return Finding(
+        kind="archive",
+        node=node,
+        slot=where,
+        what=f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them",
+        repaired=bool(repair_result),
+        remedy="" if repair_result else "collect cluster verify --repair",
+    )
 
 
 def report_log_gap(node: str, behind: LogGap) -> Finding:
@@ -164,8 +169,14 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
             findings.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=recollect))
     if task["gaps"]:
         what = f"has ended and lacks {_format_ranges(task['gaps'])} of {task['field']}"
-        remedy = "submit it again: gaps are collected"
-        findings.append(Finding(kind="coverage", task=task["id"], what=what, remedy=remedy))
+        findings.append(
+            Finding(
+                kind="coverage",
+                task=task["id"],
+                what=what,
+                remedy="submit it again: gaps are collected",
+            )
+        )
     return findings
 
 

@@ -89,8 +89,14 @@ class FolderCheck:
             verify = self.registry.get_file_sink(call.plugin).verify
             return await asyncio.to_thread(verify, self.roots, call.path, call.task, deep=call.deep, repair=call.repair)
         except (Permanent, OutsideRoot) as error:
-            problems = [("unchecked", "", str(error))]
-            return FolderReport(folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False)
+            return FolderReport(
+                folder=call.path,
+                runs={},
+                parts=0,
+                bytes=0,
+                problems=[("unchecked", "", str(error))],
+                repaired=False,
+            )
 
 
 TASKS_PER_PAGE = 100

@@ -384,11 +384,22 @@ class _Verification:
         """Check a folder. If something is wrong, check it again, because a run may be publishing right now."""
         node = next((node for node in task["nodes"] if node not in self._skipped), None)
         if node is None:
-            what = f"no live node that answers can reach its folder {path}"
-            return [Finding(kind="unchecked", task=task["id"], file=path, what=what)]
+            return [
+                Finding(
+                    kind="unchecked",
+                    task=task["id"],
+                    file=path,
+                    what=f"no live node that answers can reach its folder {path}",
+                )
+            ]
         task = {**task, "written": task.get("written_by_path", {}).get(path, task["written"])}
-        plugin = task.get("plugins", {}).get(path, FILE_SINK)
-        call = CheckFolder(path, task["id"], self._deep, repair=False, plugin=plugin)
+        call = CheckFolder(
+            path,
+            task["id"],
+            self._deep,
+            repair=False,
+            plugin=task.get("plugins", {}).get(path, FILE_SINK),
+        )
         try:
             answer = await self._call_node(node, call)
             if findings.report_folder_problems(task, node, answer):

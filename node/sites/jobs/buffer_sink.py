@@ -127,8 +127,11 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             has_content = batch.records or batch.schema.fields or (step and step.action)
             self._pending = replace(self._pending, weight=self._pending.weight + weight * bool(has_content))
         has_action = self._pending.has_action or bool(step and (step.action or is_reload_record(batch)))
-        records = self._pending.records + (0 if batch.removes else len(batch.records))
-        self._pending = replace(self._pending, records=records, has_action=has_action or batch.removes)
+        self._pending = replace(
+            self._pending,
+            records=self._pending.records + (0 if batch.removes else len(batch.records)),
+            has_action=has_action or batch.removes,
+        )
         while len(self._frames) >= CHUNK_BYTES:
             chunk = bytes(self._frames[:CHUNK_BYTES])
             self._frames = self._frames[CHUNK_BYTES:]

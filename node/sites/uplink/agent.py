@@ -349,8 +349,12 @@ class UpstreamAgent:
         """Exchange the token. If it is refused, a site that has a credential continues with that."""
         state = self._state
         token = parse_site_token(invitation.token)
-        verifier = hash_credential(invitation.credential).hex()
-        request = EnrollRequest(name=token.name, secret=token.secret.hex(), verifier=verifier, protocol=SITE_PROTOCOL)
+        request = EnrollRequest(
+            name=token.name,
+            secret=token.secret.hex(),
+            verifier=hash_credential(invitation.credential).hex(),
+            protocol=SITE_PROTOCOL,
+        )
         try:
             answer = msgspec.json.decode(await self._link.post_json(ENROLL_PATH, request, {}), type=EnrollAnswer)
         except Refused as refused:

@@ -239,8 +239,12 @@ class Forwarder:
             refreshes += assignment.refreshes
             state = await self._call_buffer(buffer.open_shard, call, definition, new, refreshes=refreshes)
             if discarded:
-                notice = f"the task was created again, so the site has discarded {discarded:,} undelivered records"
-                await self._call_buffer(buffer.update_log, key, notice=notice, notice_at=time.time())
+                await self._call_buffer(
+                    buffer.update_log,
+                    key,
+                    notice=f"the task was created again, so the site has discarded {discarded:,} undelivered records",
+                    notice_at=time.time(),
+                )
             log = buffer.logs[key]
             return calls.OpenedShard(state, self._limit, log.is_reload, log.list_mask_keys(shard))
         finally:

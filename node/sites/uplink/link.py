@@ -56,9 +56,8 @@ class HttpsLink:
 
     def open_session(self, context: ssl.SSLContext) -> aiohttp.ClientSession:
         """Begin to accept requests. The caller closes the session."""
-        connector = aiohttp.TCPConnector(ssl=context, limit=0, socket_factory=_open_socket)
         self._session = aiohttp.ClientSession(
-            connector=connector,
+            connector=aiohttp.TCPConnector(ssl=context, limit=0, socket_factory=_open_socket),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept-Encoding",),

@@ -724,8 +724,10 @@ class FileSource(Source[FileOptionsT]):
             return []  # the files of an inbox are moved away once they are loaded
 
     def _set_mode(self, request: CollectRequest) -> None:
-        pins_remote = request.mode == "full" and self.options.min_age != 0
-        self._input_options = msgspec.structs.replace(self._input_options, pins_remote=pins_remote)
+        self._input_options = msgspec.structs.replace(
+            self._input_options,
+            pins_remote=request.mode == "full" and self.options.min_age != 0,
+        )
 
     def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
         self._set_mode(request)
@@ -778,8 +780,11 @@ class FileSource(Source[FileOptionsT]):
             "before cannot be told from new ones"
         )
         if not request.needs_order:
-            remedy = ("copy in full, upsert by a key, or turn compact off and ", self.context.refresh)
-            raise Permanent(problem, code="source-compacted", remedy=remedy)
+            raise Permanent(
+                problem,
+                code="source-compacted",
+                remedy=("copy in full, upsert by a key, or turn compact off and ", self.context.refresh),
+            )
         self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
 
     def _warn_of_changed_files(self, unread: UnreadSegments) -> None:

@@ -139,8 +139,11 @@ def _erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseF
 
 
 def _replace_part(commit: CommitRecord, old: PartFile, new: PartFile) -> CommitRecord:
-    parts = [replace(new, temp=old.temp, schema=old.schema) if part is old else part for part in commit.parts]
-    return replace(commit, parts=parts, erased=commit.erased + old.records - new.records)
+    return replace(
+        commit,
+        parts=[replace(new, temp=old.temp, schema=old.schema) if part is old else part for part in commit.parts],
+        erased=commit.erased + old.records - new.records,
+    )
 
 
 def _write_remainder(store: FileStore, name: str, visible: str, erase_filter: EraseFilter) -> PartFile:

@@ -257,8 +257,13 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         if journal.generation != context.generation:
             journal = replace(journal, generation=context.generation, log=RunEnd(), replay=RunEnd())
         journal = replace(journal, log=end) if context.changes else replace(journal, replay=end)
-        tables = journal.tables | dict.fromkeys(pending, context.generation)
-        journal = replace(journal, sequence=journal.sequence + 1, tables=tables, segment=self._segment, pending=pending)
+        journal = replace(
+            journal,
+            sequence=journal.sequence + 1,
+            tables=journal.tables | dict.fromkeys(pending, context.generation),
+            segment=self._segment,
+            pending=pending,
+        )
         journal = replace(journal, folders=journal.folders | self._folders)
         if not await self._root.use_store(write_journal, journal):
             raise PositionMoved(None)
@@ -274,9 +279,14 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         generation = journal.folders.get(table, journal.generation)
         async with self._borrow_sink(table) as sink:
             for index, count in enumerate(journal.pending[table]):
-                run = _name_run(journal.segment, index)
                 await sink.publish(
-                    RunSummary(task=task, run=run, generation=generation, shards=[_SHARD], records=count)
+                    RunSummary(
+                        task=task,
+                        run=_name_run(journal.segment, index),
+                        generation=generation,
+                        shards=[_SHARD],
+                        records=count,
+                    )
                 )
             if tidies and table not in self._tidied:
                 self._tidied.add(table)

@@ -175,8 +175,7 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         if (archive := self.archive) is None:
             return select_published_runs(self.runs)
         name = archive.base or archive.newest
-        replaces = bool(archive.base)
-        paged = PublishedRun(run=name, generation=archive.generation, complete=True, replaces=replaces)
+        paged = PublishedRun(run=name, generation=archive.generation, complete=True, replaces=bool(archive.base))
         return select_published_runs([paged, *self.runs])
 
     def list_visible_runs(self) -> list[PublishedRun]:

@@ -58,13 +58,12 @@ class PartWriter:
         self.flush()
         assert self._file is not None
         self._file.finish()
-        sha256 = self._hash.hexdigest()
         return PartFile(
             file=self.visible,
             temp=self.temp,
             records=self.records,
             bytes=self.bytes,
-            sha256=sha256,
+            sha256=self._hash.hexdigest(),
             schema=self.schema_hash,
         )
 

@@ -465,8 +465,11 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         parent = self.options.path.rpartition("/")[0].rpartition("/")[2]
         folder = parent if parent.endswith(WORK_SUFFIX) else f".{self._single_file}"
         hidden = f"that file and the hidden folder {folder} beside it"
-        state = hidden if self._single_file else "that folder"
-        require_state_format(owner.version, place=repr(self.options.path), state=state)
+        require_state_format(
+            owner.version,
+            place=repr(self.options.path),
+            state=hidden if self._single_file else "that folder",
+        )
         return owner
 
     def _claim_folder(self, task: str, identity: str = "") -> None:

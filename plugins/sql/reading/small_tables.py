@@ -161,8 +161,12 @@ class SmallTableReader:
             relation, context, IncrementalPlanner(self.plugin, self.db, context.request, since, {}) if since else None
         )
         probed = await (table.planner.probe_fields(relation) if table.planner else probe_fields(self.db, relation))
-        typed = context.accepts_columns
-        table.relation = relation.read_exactly(self.db, probed, table.count_changed_values, typed=typed)
+        table.relation = relation.read_exactly(
+            self.db,
+            probed,
+            table.count_changed_values,
+            typed=context.accepts_columns,
+        )
         table.is_irregular = since is not None and await has_irregular_key(self.db, relation)
         return table
 

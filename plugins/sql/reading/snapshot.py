@@ -66,8 +66,11 @@ class Holder:
             async with close_on_error(db):
                 await db.begin_snapshot()
                 if db.exports_snapshots:
-                    connect = functools.partial(connect_database, context, pooled=False)
-                    await db.reader.export_snapshot(holder.id, exported=exported, connect=connect)
+                    await db.reader.export_snapshot(
+                        holder.id,
+                        exported=exported,
+                        connect=functools.partial(connect_database, context, pooled=False),
+                    )
         except CollectError as error:
             if error.code == "unreachable":
                 raise
