@@ -39,7 +39,7 @@ _PLAIN_INTEGER = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 _CODE = re.compile(r"\s*(\+\d+|[+-]?\d+[eE]\d+)\s*", re.ASCII)
 _NOT_FINITE = re.compile(r"nan|[+-]?inf(inity)?", re.IGNORECASE)
 _PLAIN_INSTANT = re.compile(r"\d{4}-\d\d-\d\d(?:[T ](?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?Z?)?", re.ASCII)
-_EXACT = Context(prec=MAX_PREC)
+EXACT_CONTEXT = Context(prec=MAX_PREC)
 JSON_CLASSES = {str, int, bool, type(None)}
 """A value of one of these classes is its own JSON form."""
 _TYPE_BY_CLASS: dict[type, Type] = {
@@ -220,7 +220,7 @@ def _convert_decimal(target: Type, value: Any) -> Decimal:
         raise ValueError("it has too many digits")
     if target.precision is None:
         return number
-    if (scaled := number.quantize(Decimal((0, (1,), -target.scale)), context=_EXACT)) != number:
+    if (scaled := number.quantize(Decimal((0, (1,), -target.scale)), context=EXACT_CONTEXT)) != number:
         raise ValueError("it would be rounded")
     return scaled
 
@@ -294,7 +294,7 @@ def _convert_interval(_: Type, value: Any) -> str:
         return str(value)
     if not isinstance(value, dt.time | dt.timedelta):
         raise ValueError("it is not an interval")  # noqa: TRY004 -- callers expect one error
-    return f"PT{Decimal(times.count_nanoseconds(value)).scaleb(-9, _EXACT).normalize(_EXACT):f}S"
+    return f"PT{Decimal(times.count_nanoseconds(value)).scaleb(-9, EXACT_CONTEXT).normalize(EXACT_CONTEXT):f}S"
 
 
 def _convert_uuid(_: Type, value: Any) -> uuid.UUID:

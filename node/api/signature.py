@@ -162,9 +162,10 @@ def _build_parser(param: Param, shape: Any) -> Callable[[str], Any] | None:
     match info.type if isinstance(info, msgspec.inspect.Metadata) else info:
         case msgspec.inspect.BoolType():
             return lambda text: _parse_boolean(param, text.lower())
-        case msgspec.inspect.IntType(ge=int(low), le=int(high)):
-            return lambda text: _parse_integer(param, text, range(low, high + 1))
-        case msgspec.inspect.LiteralType(values=(int(low), *_, int(high))):
+        case (
+            msgspec.inspect.IntType(ge=int(low), le=int(high))
+            | msgspec.inspect.LiteralType(values=(int(low), *_, int(high)))
+        ):
             return lambda text: _parse_integer(param, text, range(low, high + 1))
         case msgspec.inspect.LiteralType():
             return lambda text: _check_choice(param, text, get_args(shape))

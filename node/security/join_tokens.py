@@ -31,7 +31,7 @@ from zmq.utils import z85
 
 from gossip.identity import NodeId
 from node.address import BadAddress, split_address
-from node.security.keys import ClusterKey, from_base32, to_base32, unpack_cluster_key
+from node.security.keys import MESH_LENGTH, ClusterKey, from_base32, to_base32, unpack_cluster_key
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords
 
@@ -41,7 +41,6 @@ ONE_TIME = 1
 ROTATED_KEY = 2
 CHECKSUM_LENGTH = 4
 RAW_KEY_LENGTH = 32
-MESH_LENGTH = 8
 SECRET_LENGTH = 16
 JOIN_TOKENS_FILE = "join_tokens"
 MAX_JOIN_TOKENS = 256

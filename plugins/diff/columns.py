@@ -13,7 +13,7 @@ import datetime as dt
 import re
 from collections import Counter
 from collections.abc import Sequence
-from decimal import MAX_PREC, Context, Decimal
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -26,6 +26,7 @@ from collect_node.plugin.copies import StoredCopy
 from collect_node.plugin.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.values import (
+    EXACT_CONTEXT,
     ZERO_DATE,
     build_converter,
     convert_value,
@@ -38,7 +39,6 @@ ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
 
 NUMBER_KINDS = (*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal")
-_EXACT = Context(prec=MAX_PREC)
 _MAX_INTEGER_DIGITS = 400
 _UUID = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 _ENCODER = msgspec.json.Encoder(decimal_format="number", order="sorted")
@@ -327,7 +327,7 @@ def _normalize_number(value: float | Decimal) -> int | Decimal | str:
     if not number.is_finite():
         return "nan" if number.is_nan() else str(float(number))
     is_integer = not number or (number.adjusted() < _MAX_INTEGER_DIGITS and number == int(number))
-    return int(number) if is_integer else number.normalize(_EXACT)
+    return int(number) if is_integer else number.normalize(EXACT_CONTEXT)
 
 
 def _unwrap_text(value: Any) -> Any:

@@ -7,16 +7,15 @@ import math
 import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from decimal import MAX_PREC, Context, Decimal
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Field, JsonText, Type, times, types
 from collect_node.plugin.duplicate_keys import iter_json_texts
 from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.values import build_converter, to_json_value
+from collect_node.plugin.values import EXACT_CONTEXT, build_converter, to_json_value
 from plugins.kafka import debezium_names as names
 
-_EXACT = Context(prec=MAX_PREC)
 _MICROSECOND = dt.timedelta(microseconds=1)
 _INT64 = range(-(2**63), 2**63)
 _INTEGERS = {
@@ -168,15 +167,15 @@ def _choose_decimal(own: Type, declaration: str) -> Spelling:
         return number
 
     def spell_fixed(value: Any) -> bytes:
-        scaled = parse_finite(value).scaleb(own.scale, _EXACT)
+        scaled = parse_finite(value).scaleb(own.scale, EXACT_CONTEXT)
         if (whole := int(scaled)) != scaled:
             raise ValueError("it would be rounded")
         return _pack_integer(whole)
 
     def spell_variable(value: Any) -> dict[str, Any]:
-        number = parse_finite(value).normalize(_EXACT)
+        number = parse_finite(value).normalize(EXACT_CONTEXT)
         scale = max(0, -int(number.as_tuple().exponent))
-        return {"scale": scale, "value": _pack_integer(int(number.scaleb(scale, _EXACT)))}
+        return {"scale": scale, "value": _pack_integer(int(number.scaleb(scale, EXACT_CONTEXT)))}
 
     if own.precision is None:
         schema = _name_schema(

@@ -137,11 +137,10 @@ class DrainBar:
         self.row = self.progress.add_task("", total=1.0, figures="")
 
     def update(self, name: str, drain: DrainProgress) -> None:
-        share = compute_drain_progress(drain)
         self.progress.update(
             self.row,
             description=name,
-            completed=share,
+            completed=compute_drain_progress(drain),
             figures=format_remaining_work(drain),
             refresh=True,
         )

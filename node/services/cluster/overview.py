@@ -141,9 +141,7 @@ class ClusterOverview:
 
     async def fetch_cluster(self) -> Cluster:
         answers = await self._host.ask_live_nodes(ReadNodeStatus())
-        tasks = Counter[str]()
-        for answer in filter(None, answers.values()):
-            tasks.update(answer.tasks)
+        tasks = sum_pairs(pair for answer in answers.values() if answer for pair in answer.tasks.items())
         slot_counts = self._count_stewarded_slots()
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]

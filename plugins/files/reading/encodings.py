@@ -37,9 +37,11 @@ def guess_encoding(sample: bytes) -> str:
         return "utf-8"
     in_latin_words = len(re.findall(rb"(?<=[A-Za-z])[\x80-\xff]|[\x80-\xff](?=[A-Za-z])", text))
     is_latin = 2 * in_latin_words >= len(_SIGNS.sub("", _list_special_characters(text, "cp1252")))
-    scores = {}
-    for encoding, alphabets in _LATIN_ALPHABETS.items() if is_latin else ():
-        scores[encoding] = max(_score_letters(text, encoding, alphabet) for alphabet in alphabets)
+    scores = {
+        encoding: max(_score_letters(text, encoding, alphabet) for alphabet in alphabets)
+        for encoding, alphabets in _LATIN_ALPHABETS.items()
+        if is_latin
+    }
     for encoding, pair in _FREQUENT_PAIRS.items():
         encoded = [character.encode(encoding, "replace") for character in _list_special_characters(text, encoding)]
         scores[encoding] = sum(bool(re.fullmatch(pair, data)) for data in encoded) / len(encoded)

@@ -31,7 +31,7 @@ from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_data
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey, match_keys
 from plugins.sql.reading import relation, scan
 from plugins.sql.reading.batches import estimate_bytes
-from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
+from plugins.sql.reading.key_lookup import KEYS_PER_STATEMENT, count_rows, read_selection, split_integer_key
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation
@@ -40,9 +40,6 @@ from plugins.sql.reading.shards import has_irregular_key, plan_shards
 from plugins.sql.state_place import locate_state
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS
-
-KEYS_PER_STATEMENT = 200
-"""Rows that `fetch_rows` reads at once."""
 
 
 class SqlChangesOptions(SqlOptions):
