@@ -192,7 +192,6 @@ class LogFollower:
             await self._loads.close()
 
     async def _open_log(self) -> None:
-        source = self._source
         since = self._context.request.since
         stored = self._context.resume or (since.value if since else None)
         known = None
@@ -200,11 +199,11 @@ class LogFollower:
             # A source changes its `origin` in place, but the next commit expects the sink to be at `stored`.
             known = msgspec.convert(copy.deepcopy(stored), ChangePosition)
             known.warnings = []
-        self._position = await source.open_log(self._context, known)
+        self._position = await self._source.open_log(self._context, known)
         self._is_first = self._position is not known
         self._stops.watch_tables(self._position.tables)
         # A queue may have records from after the position. Starting at the time in microseconds skips their numbers.
-        self._parts = now = int(source.context.clock() * 1e6)
+        self._parts = now = int(self._source.context.clock() * 1e6)
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
         for name, state in self._position.tables.items():
@@ -436,7 +435,6 @@ class LogFollower:
 
     async def _poll_catalog(self) -> None:
         """Compare the tables with their states, and begin or stop their loads."""
-        source = self._source
         tables = self._position.tables
         began = time.monotonic()
         listed = self._listed = set[str]()
@@ -445,10 +443,10 @@ class LogFollower:
             listed.add(name)
             return self._selects_table(name)
 
-        self._catalog = await source.list_tables(selects, {name: tables[name].version for name in tables})
+        self._catalog = await self._source.list_tables(selects, {name: tables[name].version for name in tables})
         self._require_named_tables()
-        asked_at = source.context.clock()
-        self._latest_end = await source.find_log_end()
+        asked_at = self._source.context.clock()
+        self._latest_end = await self._source.find_log_end()
         self._log_end = self._log_end or (self._latest_end, asked_at)
         self._track_lag()
         self._poll_at = time.monotonic() + max(POLL_SECONDS, (time.monotonic() - began) / POLL_SHARE)

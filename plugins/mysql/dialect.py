@@ -781,10 +781,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
     def _describe_column(self, field: Any) -> Column:
         code = field.type_code
         quoted = self._db.quote_name(field.name)
-        scale = field.scale
         if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
-            signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
-            kind, convert = describe_decimal(field.length - signs, scale)
+            signs = (field.scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
+            kind, convert = describe_decimal(field.length - signs, field.scale)
         elif code in _KINDS:
             kind, convert = _KINDS[code]
         else:

@@ -275,11 +275,10 @@ class RunPlanner:
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         facts = plugins.facts
         self.step = self._source_step
-        job = facts.job
         source.schema = Schema()
         source.source_state = {}
         source.highest_cursor = None
-        request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
+        request = replace(plugins.build_request(), hints={**self._hints, **facts.job.hints})
         if facts.spec.limit:  # each shard counts only its own rows
             request = replace(request, hints={**request.hints, "shards": 1})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))

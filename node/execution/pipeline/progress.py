@@ -102,10 +102,9 @@ class ShardProgress:
     def count_publishable_records(self) -> int | None:
         """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
         live = self._live
-        job = self._job
         records = (self._initial_records or 0) + live.written
-        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.min_records)
-        obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
+        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=self._job.min_records)
+        obstacle = obstacle or explain_missing_cursor(self._job.since, self.pending_cursor, records)
         return None if obstacle or self.letters.uncommitted else records
 
     def on_sinks_opened(self, stored: Checkpoint) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, NamedTuple
 
@@ -213,6 +214,7 @@ _RUN_ANSWERS: dict[int, Any] = {202: Task, 200: Task}
 """202 if the request has started a run, which the header Location names."""
 
 
+@dataclass(eq=False, repr=False)
 class LossQueries:
     """Finds out what an action would destroy.
 
@@ -220,9 +222,8 @@ class LossQueries:
     is chosen to avoid a loss.
     """
 
-    def __init__(self, replicas: Replicas, inspections: CopyInspections) -> None:
-        self._replicas = replicas
-        self._inspections = inspections
+    replicas: Replicas
+    inspections: CopyInspections
 
     async def fetch_losses(self, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
         known = await self.fetch_replica_losses(task_id, action, options)
@@ -230,10 +231,10 @@ class LossQueries:
 
     async def fetch_replica_losses(self, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
         """List the losses that a replica knows of. It refuses the action because of these by itself."""
-        slot = (await self._replicas.find_task_id(TaskRef(task_id))).slot
+        slot = (await self.replicas.find_task_id(TaskRef(task_id))).slot
         check = msgspec.structs.replace(options, confirmed=False, only_checks=True)
         try:
-            await self._replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
+            await self.replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
         except Refused as refused:
             if not refused.problem.losses and (refused.problem.status != 409 or options.reload):
                 raise
@@ -244,9 +245,9 @@ class LossQueries:
         """List the losses that only the sink knows of. Asking it may take longer than a replica has for its answer."""
         if action not in ("replace", "state") and not (options.full_refresh or options.streams):
             return []
-        slot = (await self._replicas.find_task_id(TaskRef(task_id))).slot
+        slot = (await self.replicas.find_task_id(TaskRef(task_id))).slot
         call = FindReplacedCopies(task_id, action, options)
-        return await self._inspections.list_losses(lambda: self._replicas.write(slot, call))
+        return await self.inspections.list_losses(lambda: self.replicas.write(slot, call))
 
 
 class TaskControls:

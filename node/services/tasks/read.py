@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
@@ -145,14 +146,14 @@ class ReadPlacement(TaskCall[TaskPlacement], name="needs"):
     """Only the home region can answer it."""
 
 
+@dataclass(eq=False, repr=False)
 class TaskReads:
     tag = "tasks"
 
-    def __init__(self, host: ServiceHost, replicas: Replicas, store: TaskStore, roots: TaskRoots) -> None:
-        self._host = host
-        self._replicas = replicas
-        self._store = store
-        self._roots = roots
+    host: ServiceHost
+    replicas: Replicas
+    store: TaskStore
+    roots: TaskRoots
 
     @get("/v1/tasks/{id}", answers={200: Task}, **READ_TASK)
     async def read_task(
@@ -165,16 +166,16 @@ class TaskReads:
 
     async def fetch_task(self, ref: TaskRef, run: str | None = None) -> Task:
         """Read a task from a replica, and add this node's warnings about it."""
-        task = await self._replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
-        task.warnings += self._roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
+        task = await self.replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
+        task.warnings += self.roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
         add_endpoints(task)
-        await add_site_summaries([task], self._host.rpc.call_local)
+        await add_site_summaries([task], self.host.rpc.call_local)
         return task
 
     @get("/v1/tasks/{id}/runs", answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_runs(self, task: PathTask) -> list[Run]:
         """List the runs of a task, oldest first."""
-        return await self._replicas.read_about(task, ReadRuns)
+        return await self.replicas.read_about(task, ReadRuns)
 
     @get("/v1/tasks/{id}/shards", answers={200: list[Shard]}, answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_shards(
@@ -188,7 +189,7 @@ class TaskReads:
         by_state: Annotated[bool, Param("Running shards first, then failed and pending ones.")] = False,
     ) -> web.Response:
         """List the shards of a run, in the order of its plan. If the page is full, the header Link names the next."""
-        page = await self._replicas.read_about(
+        page = await self.replicas.read_about(
             task, lambda task_id: ReadShards(task_id, run, (offset, offset + limit), by_state)
         )
         answer = respond_list(request, page.items)
@@ -200,7 +201,7 @@ class TaskReads:
     @get("/v1/tasks/{id}/coverage", **READ_TASK)
     async def read_coverage(self, task: PathTask) -> Coverage:
         """List the ranges that are collected, missing, or collected twice."""
-        return await self._replicas.read_about(task, ReadCoverage)
+        return await self.replicas.read_about(task, ReadCoverage)
 
     @get("/v1/tasks/{id}/log", answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_log(
@@ -212,25 +213,25 @@ class TaskReads:
         ] = False,
     ) -> list[LogEntry]:
         """List the last changes, runs and handovers of a task, the newest first."""
-        timeline = await self._replicas.read_about(task, ReadTimeline)
+        timeline = await self.replicas.read_about(task, ReadTimeline)
         if not full:
             return timeline
         about = await self.fetch_task(task)
-        errors = await self._replicas.read_about(task, ReadErrors)
+        errors = await self.replicas.read_about(task, ReadErrors)
         lines = list[LogEntry]()
         warnings = list(about.warnings)
-        for name, answer in await self._host.collect_outcomes(ReadNodeLog(about.id), within=CALL_TIMEOUT):
+        for name, answer in await self.host.collect_outcomes(ReadNodeLog(about.id), within=CALL_TIMEOUT):
             if isinstance(answer, Exception):
                 warnings.append(f"node {name} does not answer, so the lines that it has logged are missing")
             else:
                 lines += answer
-        warnings += [f"node {name} is dead, so its lines are missing" for name in self._host.list_dead_nodes()]
+        warnings += [f"node {name} is dead, so its lines are missing" for name in self.host.list_dead_nodes()]
         return merge_logs(timeline, lines, errors, warnings)
 
     @get("/v1/tasks/{id}/errors", answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_errors(self, task: PathTask) -> list[ErrorEntry]:
         """List the failures of a task's shards, and its dead letters in groups."""
-        return await self._replicas.read_about(task, ReadErrors)
+        return await self.replicas.read_about(task, ReadErrors)
 
     @get("/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_dead_letters(
@@ -251,10 +252,10 @@ class TaskReads:
     @get("/v1/tasks/{id}/dead-letters/causes", **READ_TASK)
     async def read_dead_letter_causes(self, task: PathTask) -> list[DeadLetterGroup]:
         """Group the dead letters of a task by stream, column and cause. Lists the 200 largest groups."""
-        return await self._replicas.read_about(task, ReadLetterGroups)
+        return await self.replicas.read_about(task, ReadLetterGroups)
 
     async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int, cause: str | None) -> DeadLetterPage:
-        return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit, cause))
+        return await self.replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit, cause))
 
     async def _stream_letters(self, task: TaskRef, cursor: str | None, cause: str | None) -> AsyncIterator[bytes]:
         while True:
@@ -266,11 +267,11 @@ class TaskReads:
     @get("/v1/tasks/{id}/why", **READ_TASK)
     async def read_why(self, task: PathTask) -> TaskExplanation:
         """Explain why a task does, or does not, progress."""
-        placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
+        placement = await self.replicas.read_about(task, ReadPlacement, home_only=True)
         explanation = explain_task(placement)
         if explanation.state not in TERMINAL:
-            explanation.reasons[:0] = self._host.quotas.explain_delays(placement.task.tenant)
-        sites = await add_site_summaries([placement.task], self._host.rpc.call_local)
+            explanation.reasons[:0] = self.host.quotas.explain_delays(placement.task.tenant)
+        sites = await add_site_summaries([placement.task], self.host.rpc.call_local)
         if placement.task.sites is not None:
             explanation.errors += (lines := list_problem_lines(sites))
             explanation.reasons += [format_summary(placement.task.sites), *lines]
@@ -278,11 +279,11 @@ class TaskReads:
 
     @handles
     async def _answer_node_log(self, call: ReadNodeLog) -> list[LogEntry]:
-        return self._host.task_logs.list_entries(call.id)
+        return self.host.task_logs.list_entries(call.id)
 
     @handles
     async def _forward_reading_check(self, call: CheckRunReading) -> bool:
-        return await self._replicas.read_about(
+        return await self.replicas.read_about(
             TaskRef(call.task), lambda task_id: ReadRunIsReading(task_id, call.run), home_only=True
         )
 
@@ -290,19 +291,19 @@ class TaskReads:
 
     @handles
     async def _answer_run_is_reading(self, call: ReadRunIsReading) -> bool:
-        reader = self._store.open_possibly_deleted_task(call.id)
+        reader = self.store.open_possibly_deleted_task(call.id)
         return not reader.desired.deleted and reader.is_run_reading(call.run)
 
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
-        group = self._store.open_possibly_deleted_task(call.id).group
-        if group.tenant != call.tenant or self._store.is_of_deleted_tenant(group):
+        group = self.store.open_possibly_deleted_task(call.id).group
+        if group.tenant != call.tenant or self.store.is_of_deleted_tenant(group):
             raise build_not_found(f"there is no task {call.id}")
 
     @handles
     async def _answer_task(self, call: ReadTask) -> Task:
-        reader = self._store.open_task(call.id)
+        reader = self.store.open_task(call.id)
         run = reader.find_run(call.run) if call.run else None
         if call.run and run is None:
             raise build_refusal(
@@ -310,38 +311,38 @@ class TaskReads:
             )
         task = describe_with_streams(reader, run)
         task.warnings += task.run.warnings if task.run else ()
-        task.warnings += list_abandoned_runs(reader, self._host.registry)
+        task.warnings += list_abandoned_runs(reader, self.host.registry)
         if task.changes and task.run and (position := find_change_position(reader.live_task, task.run.id)):
             task.warnings += position.warnings
         return task
 
     @handles
     async def _answer_runs(self, call: ReadRuns) -> list[Run]:
-        reader = self._store.open_task(call.id)
+        reader = self.store.open_task(call.id)
         return [reader.attach_anomalies(run) for run in reader.list_runs()]
 
     @handles
     async def _answer_shards(self, call: ReadShards) -> ShardPage:
-        reader = self._store.open_task(call.id)
+        reader = self.store.open_task(call.id)
         if call.run and not reader.has_run(call.run):
             raise build_not_found(f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them")
         return ShardPage(reader.list_shards(call.run, slice(*call.page), by_state=call.by_state))
 
     @handles
     async def _answer_coverage(self, call: ReadCoverage) -> Coverage:
-        return describe_coverage(self._store.open_task(call.id))
+        return describe_coverage(self.store.open_task(call.id))
 
     @handles
     async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
-        return build_timeline(self._store.open_task(call.id))
+        return build_timeline(self.store.open_task(call.id))
 
     @handles
     async def _answer_errors(self, call: ReadErrors) -> list[ErrorEntry]:
-        return self._store.open_task(call.id).list_errors()
+        return self.store.open_task(call.id).list_errors()
 
     @handles
     async def _answer_dead_letters(self, call: ReadDeadLetters) -> DeadLetterPage:
-        letters = self._store.open_task(call.id).list_dead_letters()
+        letters = self.store.open_task(call.id).list_dead_letters()
         remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
         if call.cause:
             remaining = [
@@ -352,13 +353,13 @@ class TaskReads:
 
     @handles
     async def _answer_letter_groups(self, call: ReadLetterGroups) -> list[DeadLetterGroup]:
-        letters = self._store.open_task(call.id).list_dead_letters()
+        letters = self.store.open_task(call.id).list_dead_letters()
         return group_letters(await asyncio.to_thread(explain_letters, letters))
 
     @handles
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
-        reader = self._store.open_task(call.id)
-        leasing = self._host.core.steward.leasing
+        reader = self.store.open_task(call.id)
+        leasing = self.host.core.steward.leasing
         nodes = [
             NodeEligibility(node, leasing.node_facts[node].name, not reasons, reasons)
             for node, reasons in leasing.explain_node_eligibility(reader.live_task.needs).items()

@@ -43,10 +43,9 @@ class _DeliveredSubject(Subject):
     async def await_delivery(self) -> None:
         """Wait until the sink has all that the task had collected at the last `refresh`."""
         plugins = self.build_plugins(self.stream)
-        ask = plugins.process_host.ask
-        assert ask is not None
+        assert plugins.process_host.ask is not None
         try:
-            await ask(AwaitDelivery(plugins.facts.spec.sink[0]["task"], plugins.facts.stream_name))
+            await plugins.process_host.ask(AwaitDelivery(plugins.facts.spec.sink[0]["task"], plugins.facts.stream_name))
         except Refused as refused:
             error = Permanent if refused.problem.status < 500 else Retryable
             raise error(str(refused), code="not-comparable") from None

@@ -141,10 +141,9 @@ class CsvReader(BlockReader):
     # ---- blocks as tables
 
     def _can_parse_blocks(self) -> bool:
-        options = self.options
         dialect = self._dialect
-        is_ascii = (dialect.delimiter + options.quotechar).isascii() and is_ascii_superset(self._encoding)
-        return is_ascii and dialect.is_plain and self.line_end == b"\n" and bool(self.columns) and not options.trim
+        is_ascii = (dialect.delimiter + self.options.quotechar).isascii() and is_ascii_superset(self._encoding)
+        return is_ascii and dialect.is_plain and self.line_end == b"\n" and bool(self.columns) and not self.options.trim
 
     def _peek_bytes(self, size: int) -> bytes:
         data = self._text.peek_bytes(size)

@@ -959,16 +959,15 @@ class FileSource(Source[FileOptionsT]):
     def _check_after_reading(self, segment: Segment, mode: str) -> None:
         """Raise Permanent if the file was changed in place. Warn if a full run misses what was appended to it."""
         self._check_file_unchanged(segment)
-        input_file = segment.input_file
         before = segment.input_file.file
         now = self._location.find_file(before.name) if before.stamp and not before.is_remote else None
         if now is None or now.inode != before.inode:
             return
-        if now.stamp != before.stamp and not (input_file.is_plain and now.size > before.size):
+        if now.stamp != before.stamp and not (segment.input_file.is_plain and now.size > before.size):
             raise build_file_changed_error(before.name, "the file changed while it was read")
-        if mode == "full" and input_file.is_plain and self.options.min_age != 0:
+        if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
             is_whole = segment.start is None and segment.end is not None
-            if now.size > before.size or (is_whole and self._find_data_end(input_file) > (segment.end or 0)):
+            if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):
                 self.context.warn(f"{before.name} grew during the run; the records that were added are not copied")
 
     def _build_file_changed_error(self) -> Permanent:
