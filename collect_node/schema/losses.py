@@ -4,8 +4,6 @@ from collections.abc import Iterable
 
 import msgspec
 
-from collect_node.plurals import abbreviate_names
-
 UNCONFIRMED = 428
 """The HTTP status of a request that would destroy data, and was sent without `yes=true`."""
 MAX_NAMED_TABLES = 10
@@ -36,7 +34,9 @@ def describe_losses(losses: Iterable[Loss]) -> str:
 
 
 def _describe_loss(loss: Loss) -> str:
-    tables = abbreviate_names(loss.tables, MAX_NAMED_TABLES)
+    tables = ", ".join(loss.tables[:MAX_NAMED_TABLES])
+    if (omitted := len(loss.tables) - MAX_NAMED_TABLES) > 0:
+        tables += f" and {omitted:,} more"
     extent = [tables] if tables else []
     if loss.rows is None:
         extent.append("an unknown number of rows")
