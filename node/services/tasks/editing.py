@@ -88,7 +88,7 @@ class TaskEdits:
             revision=current.revision,
             changes=changes,
             effects=effects if changes else [],
-            warnings=list_leftover_warnings(before, after, self._registry) if has_run else [],
+            warnings=list_leftover_warnings(before, after, self.registry) if has_run else [],
             starts_over=bool(reloads) and RELOAD_WARNING not in effects,
         )
 
