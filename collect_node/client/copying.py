@@ -46,6 +46,7 @@ def copy(
     sink_table: str | None = None,
     incremental: str | None = None,
     write_mode: Literal["replace", "append", "upsert"] | None = None,
+    replace_by: str | None = None,
     key: str | Iterable[str] = (),
     transform: Transforms = (),
     limit: int | None = None,
@@ -90,6 +91,7 @@ def copy(
         incremental: A column that grows. The next call copies only newer rows.
         write_mode: Replace the rows that the sink has, add to them, or update them by key. It is needed if the sink
             has other data than an earlier copy of this source.
+        replace_by: A column, such as "day". Only the rows with the values that this call brings are replaced.
         key: The columns by which a database sink updates its rows.
         transform: A function that gets each row as a dict, and returns a dict, several, or None to drop the row. If its
             parameter is annotated with `pyarrow.Table`, it gets and returns batches. It runs in a thread of this
@@ -122,7 +124,7 @@ def copy(
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
-        "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode,
+        "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by,
     }  # fmt: skip
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:

@@ -477,6 +477,8 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
         identity: The text of the last `write_identity`.
         generation: The generation of the newest published run.
         run: The id of that run; "" if there is none.
+        others: The identities of some other tasks that write into the destination, by task id. The node decides from
+            them whether the task may join. Empty if the destination is missing, or the task has an identity there.
         bookmarks: If the sink `keeps_bookmarks`, the text that it has stored with that run.
 
     """
@@ -485,6 +487,7 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     run: str = ""
     bookmarks: str = ""
+    others: dict[str, str] = {}
 
 
 class SinkContent(msgspec.Struct, frozen=True, kw_only=True):

@@ -78,7 +78,7 @@ class TableChange(msgspec.Struct, Generic[Staged], kw_only=True):
         upserts: The rows are merged by `key`. Otherwise they are appended.
         replaces: The stored rows are deleted first. If others have written some, raise `build_foreign_rows_error`.
         starts_over: With `replaces`: the columns that the sink has made need not be kept either.
-        may_merge: With `replaces`: if others have written rows, merge instead of raising the error.
+        may_merge: With `replaces`: if others have written rows, merge and warn instead of raising the error.
 
     """
 
@@ -200,7 +200,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         for change in changes:
             change.replaces = empties
             change.starts_over = empties and self._is_new_generation(run.generation)
-            change.may_merge = own.upserts and not replaces
+            change.may_merge = own.upserts
         self.published = (run.generation, run.run)
         if run.complete:
             rank = rank_run(*self.published)

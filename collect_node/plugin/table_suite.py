@@ -35,6 +35,7 @@ Feature = Literal["soft_delete", "keeping_mirror", "user_upsert"]
 """What a sink may refuse: `on_delete = "soft_delete"`, a mirror that keeps deleted rows, and an upsert into a table
 that it has not created."""
 TABLE = "items"
+_OTHER_TASK = "other"
 _KEY = ("id",)
 _SCHEMA = build_schema(_KEY, id="int64", v="int64")
 
@@ -420,6 +421,37 @@ async def _check_empty_stream(driver: SinkDriver) -> None:
     driver.expect_rows({}, "an empty stream replaces the earlier rows")
 
 
+# ---- several tasks in one table
+
+
+async def _check_shared_append(driver: SinkDriver) -> None:
+    runs = [driver.begin_run("append", task=task) for task in (TASK_ID, _OTHER_TASK)]
+    for key, run in enumerate(runs):
+        await driver.write_shard(run, [_build_batch(_build_rows({key: 1}), _SCHEMA)])
+    for run in (*reversed(runs), *runs):
+        await driver.publish_run(run)
+    await driver.load(_build_rows({2: 2}), "append", task=_OTHER_TASK)
+    driver.expect_rows({0: 1, 1: 1, 2: 2}, "tasks may append at the same time, and each run counts once")
+    with _expect_error("table-taken"):
+        await driver.load(_build_rows({3: 3}), "append", task=_OTHER_TASK, generation=1)
+    driver.expect_rows({0: 1, 1: 1, 2: 2}, "a task that starts over must not delete the rows of another")
+
+
+async def _check_shared_upsert(driver: SinkDriver) -> None:
+    driver.options = {"on_delete": "delete"}
+    for value in (0, 1):
+        await driver.load(_build_rows({1: value, 2: value}), replaces=True)
+    driver.options = {}
+    await driver.load(_build_rows({2: 2, 3: 2}), task=_OTHER_TASK, replaces=True)
+    driver.expect_rows({1: 1, 2: 2, 3: 2}, "for one key, the later run wins")
+    driver.options = {"on_delete": "delete"}
+    await driver.load(_build_rows({1: 3}), replaces=True)
+    driver.expect_rows({1: 3, 2: 2, 3: 2}, "on_delete must spare the rows that another task has written last")
+    assert driver.warnings, "the sink must warn of the rows that it keeps"
+    await driver.load(_build_rows({1: 4, 3: 4}), replaces=True, generation=1)
+    driver.expect_rows({1: 4, 2: 2, 3: 4}, "an upsert that starts over keeps the rows of another task")
+
+
 # ---- tables of the user
 
 
@@ -688,6 +720,8 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "held_deletes": _check_held_deletes,
     "erasure": _check_erasure,
     "empty_stream": _check_empty_stream,
+    "shared_append": _check_shared_append,
+    "shared_upsert": _check_shared_upsert,
     "foreign_rows": _check_foreign_rows,
     "foreign_removal": _check_foreign_removal,
     "required_removal": _check_required_removal,

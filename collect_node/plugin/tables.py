@@ -51,6 +51,16 @@ HardDeleteOption = Annotated[
     ),
 ]
 """The option `on_delete` of a sink that cannot mark rows as deleted. See `find_unsupported_deletes`."""
+ReplaceBy = Annotated[
+    str | None,
+    about(
+        "A run replaces the rows that have one of its own values in this column, and keeps all others. A folder must "
+        "have the column in `partition`.",
+        "day",
+    ),
+]
+MAX_LISTED_WRITERS = 5
+"""Tasks in `SinkHistory.others`. A few are enough, because each was compared with those before it."""
 
 
 def choose_on_delete(option: OnDelete | None, *, changes: bool) -> OnDelete:
@@ -100,6 +110,12 @@ def build_foreign_rows_error(place: str) -> Permanent:
     )
 
 
+def build_taken_error(place: str, owner: str, task: str) -> Permanent:
+    """Build the error for a task that needs a table for itself. `place`: such as "table 'orders'"."""
+    problem = f"{place} belongs to task {owner}, so task {task} cannot write there"
+    return Permanent(f"{problem}; choose another one, or the write mode append or upsert", code="table-taken")
+
+
 def check_added_values(
     place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool, defaulted: Container[str] = ()
 ) -> None:
@@ -135,10 +151,10 @@ def check_added_values(
 
 
 def explain_kept_rows(place: str) -> str:
-    """Return the warning of a sink that ignores a batch that `removes`. `place`: such as "table 'orders'"."""
+    """Return the warning of a sink that keeps rows because another writer may have written them last."""
     return (
-        f"{place} has rows from elsewhere, so rows that the transforms now drop were not deleted from it; give the "
-        'task a table of its own, or set on_delete = "keep" in the sink'
+        f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; give "
+        'the task a table of its own, or set on_delete = "keep" in the sink'
     )
 
 

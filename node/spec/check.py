@@ -387,6 +387,8 @@ class SpecChecker:
             pointer = "/sink" if single else f"/sink/{index}"
             is_placed = self._check_own_placement(spec, table, pointer, problems)
             plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
+            if "replace_by" in table and not problems.has_error_at(pointer):
+                plugins.check_replace_by(spec, table, source or Source, pointer, problems)
             if not problems.has_error_at(pointer):
                 plugins.check_sink(table, spec.mode, pointer, problems, placed=is_placed, source=source)
             if not problems.has_error_at(pointer):

@@ -39,6 +39,8 @@ def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str
 
 def list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
     """Yield each option of a sink that names a field, with that name."""
+    if "replace_by" in sink and "partition" not in sink and sink["replace_by"]:
+        yield "replace_by", sink["replace_by"]
     for option in FIELD_OPTIONS:
         if option not in sink or not isinstance(sink[option], list | dict):
             continue

@@ -192,6 +192,34 @@ class PluginChecker:
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
 
+    def check_replace_by(
+        self, spec: TaskSpec, table: PluginTable, source: type[Source], pointer: str, problems: SpecProblems
+    ) -> None:
+        """Refuse a task whose runs may have only a part of a partition. Otherwise state its mode.
+
+        To the engine such a sink appends. A node of version 3.0.0 does not know the option, and so writes nothing.
+        """
+        plugin = self.registry.find_plugin("sink", str(table.get("plugin")))
+        if plugin is None or not table["replace_by"]:
+            return
+        remedy = "leave out one of the two"
+        if "replace_by" not in plugin.Options.__struct_fields__:
+            problem = f"the sink {table['plugin']!r} cannot replace partitions"
+            remedy = "upsert by a key, or write into an SQL database or a partitioned folder"
+        elif spec.mode != "full" or source.compares_runs or not source.replayable:
+            problem = (
+                "with a cursor, a range or a stream of changes, a part of the rows would replace a whole partition"
+            )
+        elif spec.limit is not None:
+            problem = "with a limit, a sample would replace a whole partition"
+        elif spec.sites is not None:
+            problem = "is not available for a task with `sites`"
+        elif table.get("key") or table.setdefault("mode", "append") != "append":
+            problem = "is a write mode of its own, so it excludes a key and the modes replace and upsert"
+        else:
+            return
+        problems.add(f"{pointer}/replace_by", problem, value=table["replace_by"], remedy=remedy)
+
     def check_program_table(
         self, plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems
     ) -> None:

@@ -46,6 +46,7 @@ from collect_node.plugin.tables import (
     HardDeleteOption,
     TableName,
     check_table_options,
+    explain_kept_rows,
     find_unsupported_deletes,
 )
 from plugins.capabilities import ListsCopies
@@ -165,12 +166,18 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                 await self._drop_staged(earlier)
         elif step.action == "truncate":
             await self._truncate_table(write)
+        elif batch.removes and not self.context.scope and await self._has_foreign_rows(write.name):
+            self.context.warn(explain_kept_rows(f"table {write.name!r}"))
         else:
             stager = await self._get_stager(write)
             if self._shard.version_field and write.layout == VERSIONS and not self._run.is_staged:
                 await self._refuse_outdated_records(batch, write)
             await stager.stage_batch(batch, self._records)
             self._records += len(batch.records)
+
+    async def _has_foreign_rows(self, name: str) -> bool:
+        is_own = await StateStore(self._db, "", name).is_only_writer(self._shard.task)
+        return not is_own and await find_storage(self._db, name) is not None
 
     async def _refuse_outdated_records(self, batch: Batch, write: StagedWrite) -> None:
         if (table := await describe_rows(self._db, write.name)) is not None:
@@ -218,6 +225,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             replaces=starts_over or (self._run.is_staged and context.replaces),
             starts_over=starts_over,
             is_load=bool(step.load),
+            may_merge=self._run.upserts and self._run.is_staged,
             visible=self._name_table(batch.stream),
         )
 
@@ -232,7 +240,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def _get_stager(self, write: StagedWrite) -> TableStager:
         if write.name not in self._stagers:
             stored = await find_storage(self._db, write.name)
-            await self._preparer.claim_table(write, stored)
+            await self._preparer.claim_table(write, stored, only_checks=True)
             if stored is not None and stored.feeds:
                 problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
                 self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
@@ -334,6 +342,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         prepared = list[tuple[Transfer, int]]()
         written: list[tuple[str, Sequence[str]]] = []
         valid_for = None
+        preparer.turns.clear()
         while True:
             state = await store.load_state()
             number = state.number
@@ -398,7 +407,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     # ---- what the destination holds
 
     async def read_history(self, task: str) -> SinkHistory:
-        return (await self._open_store(task).read_state()).history
+        history = (await self._open_store(task).read_state()).history
+        if history.identity or self.context.scope:
+            return history
+        other = (await self._open_store("").read_state()).identity
+        if other in ("", task) or await find_storage(self._db, self.options.table) is None:
+            return history
+        return replace(history, others={other: (await self._open_store(other).read_state()).identity})
 
     async def write_identity(self, task: str, identity: str) -> None:
         store = self._open_store(task)
@@ -444,10 +459,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def read_content(self, task: str) -> SinkContent:
         state = await self._open_store(task).load_state()
         stored = await find_storage(self._db, self.options.table)
-        owner = (await StateStore(self._db, "", self.options.table).read_state()).identity
+        is_own = await StateStore(self._db, "", self.options.table).is_only_writer(task)
         has_records = stored is not None and stored.rows != 0
         has_others = stored is not None and count_lasting_rows(stored) > state.min_rows.get(stored.name, math.inf)
-        is_foreign = has_records and (owner != task or has_others)
+        is_foreign = has_records and (has_others or not is_own)
         return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:
@@ -461,7 +476,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     async def take_over(self, task: str) -> None:
         owners = StateStore(self._db, "", self.options.table)
         store = self._open_store(task)
-        while not await owners.commit_state(replace(await owners.load_state(), identity=task)):
+        while not await owners.commit_state(replace(await owners.load_state(), identity=task, is_shared=False)):
             pass
         while (state := await store.load_state()).published is None:
             state.take_over()
@@ -546,4 +561,5 @@ def _plan_publication(change: TableChange[StagedRows], run: RunSummary) -> Stage
         staged={name: (count, end) for name, count, end in change.rows},
         replaces=change.replaces,
         starts_over=change.starts_over,
+        may_merge=change.may_merge,
     )

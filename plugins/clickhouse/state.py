@@ -73,6 +73,7 @@ class State(Journal[StagedRows], omit_defaults=True):
         alterations: Counts the commits after which a table that was prepared earlier is no longer valid.
         sweeps: Counts the commits that have dropped all uncommitted staging tables.
         written: Table -> the columns that the task has ever written there.
+        is_shared, unfenced: Only without a task: the table has rows of several tasks; see `TablePreparer._take_turn`.
 
     """
 
@@ -85,13 +86,15 @@ class State(Journal[StagedRows], omit_defaults=True):
     alterations: int = 0
     sweeps: int = 0
     written: dict[str, list[str]] = {}
+    is_shared: bool = False
+    unfenced: list[str] = []
 
     def record_columns(self, table: str, columns: Sequence[str]) -> None:
         self.written[table] = sorted({*self.written.get(table, ()), *columns})
 
 
 class StateStore:
-    """The state of a task in a destination. Without a task, its `identity` is the task that owns the table."""
+    """The state of a task in a destination. Without a task, its `identity` is the task that wrote there last."""
 
     def __init__(self, db: Connection, task: str, table: str) -> None:
         self._db = db
@@ -174,6 +177,19 @@ class StateStore:
         if not 0 < stored.number - state.number < _KEPT_COMMITS:
             raise Retryable(f"the table {STATE} does not show whether a commit was stored", code="server")
         return False
+
+    async def is_only_writer(self, task: str) -> bool:
+        """For the state without a task: tell whether this task has written all rows of the table."""
+        owner = await self.read_state()
+        return owner.identity == task and not owner.is_shared
+
+    async def fence_writers(self) -> None:
+        """Complete the last commit of the task, and make it prepare any other one again."""
+        while True:
+            state = await self.load_state()
+            state.alterations += 1
+            if await self.commit_state(state):
+                return
 
     async def sweep_tables(self, state: State) -> None:
         """Make the commit of this state drop all tables of the task that it does not need."""

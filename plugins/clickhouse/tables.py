@@ -7,14 +7,22 @@ A table that scopes share is partitioned by the scope's column. It is never repl
 """
 # ruff: noqa: S608 -- names are quoted
 
+import asyncio
 import dataclasses
+import secrets
+from collections import Counter
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import build_foreign_rows_error, check_added_values, explain_lost_values
+from collect_node.plugin.tables import (
+    build_foreign_rows_error,
+    check_added_values,
+    explain_kept_rows,
+    explain_lost_values,
+)
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -39,7 +47,7 @@ from plugins.clickhouse.state import (
     build_view,
 )
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import name_shared_owner
+from plugins.tables.scopes import is_shared_owner, name_shared_owner
 
 
 @dataclasses.dataclass
@@ -52,6 +60,7 @@ class StagedWrite:
         staged: Staging table -> the rest of its `StagedRows`.
         replaces: The stored rows are discarded. With `starts_over`, so are the columns, if the sink has made them.
         continues: The rows are incomplete without the stored ones.
+        may_merge: See `TableChange`.
         visible: For a load: the table that it will replace.
         columns: The names of the staged columns, once the transfer is prepared.
         kept: The user's columns, whose values are copied from the replaced rows with the same key.
@@ -66,6 +75,7 @@ class StagedWrite:
     starts_over: bool = False
     is_load: bool = False
     continues: bool = False
+    may_merge: bool = False
     visible: str = ""
     columns: Sequence[str] = ()
     kept: Sequence[str] = ()
@@ -142,30 +152,68 @@ class TablePreparer:
     db: Connection
     store: StateStore
     context: PluginContext
+    turns: Counter[str] = dataclasses.field(default_factory=Counter)
+    """How often the current commit has asked for the turn at each table."""
 
-    async def claim_table(self, write: StagedWrite, stored: Table | None) -> None:
-        """Make the task the owner of a table without rows. Raises Permanent if it must not write to the table."""
+    async def claim_table(self, write: StagedWrite, stored: Table | None, *, only_checks: bool = False) -> bool:
+        """Make it the task's turn at a table. Raises Permanent if it must not write there.
+
+        Returns whether another task may have changed the table since `stored` was described.
+        """
         if self.context.scope and not write.is_load:
             await self._claim_for_scopes(write, stored)
-            return
+            return False
         if write.layout:
             refuse_user_table(write.name, stored)
         if stored is not None and not write.starts_over:
             self._check_structure(write, stored)
+        if write.is_load:
+            return False
         owners = StateStore(self.db, "", write.name)
-        while not write.is_load and (owner := await owners.read_state()).identity != self.store.task:
-            if stored is None:
-                await self._refuse_twin(write.name)
-            if stored is None or (stored.rows == 0 and (stored.is_made or not write.layout)):
-                if await owners.commit_state(replace(owner, identity=self.store.task)):
-                    return
-            elif owner.identity or write.replaces or write.layout:
-                if write.replaces and not owner.identity and stored.rows:
-                    raise build_foreign_rows_error(f"table {write.name!r}")
-                reason = f"belongs to task {owner.identity}" if owner.identity else "was not created by this task"
-                raise Permanent(f"table {write.name!r} {reason}; choose another table, or drop it", code="table-taken")
-            else:
-                return
+        owner = await owners.read_state()
+        has_turn = owner.identity == self.store.task and not owner.unfenced
+        if has_turn and not owner.is_shared:
+            return False
+        if stored is None:
+            await self._refuse_twin(write.name)
+        elif stored.rows != 0:
+            self._spare_foreign_rows(write, stored, owner.identity)
+            if has_turn or not (owner.identity or write.layout):  # an append never rewrites a table of the user
+                return True
+        if not only_checks:
+            await self._take_turn(write.name, owners, owner)
+            await self.claim_table(write, await find_storage(self.db, write.name))
+        return True
+
+    def _spare_foreign_rows(self, write: StagedWrite, stored: Table, owner: str) -> None:
+        if is_shared_owner(owner):
+            raise Permanent(f"table {write.name!r} belongs to task {owner}; choose another table", code="table-taken")
+        if write.replaces and not write.may_merge:
+            raise build_foreign_rows_error(f"table {write.name!r}")
+        if write.replaces and self.context.options.on_delete == "delete":
+            self.context.warn(explain_kept_rows(f"table {write.name!r}"))
+        write.replaces = write.starts_over = False
+        self._check_structure(write, stored)
+
+    async def _take_turn(self, name: str, owners: StateStore, owner: State) -> None:
+        """Take the next of two steps: name this task in the table's state, or fence the tasks that were named before.
+
+        A transfer may rewrite the whole table. So it is valid only if no other task commits after it was prepared.
+        """
+        if owner.identity != self.store.task:
+            await asyncio.sleep(secrets.SystemRandom().uniform(0, 2 ** self.turns[name] - 1))  # let the other commit
+            self.turns[name] += 1
+            owner = await owners.read_state()
+            unfenced = sorted({*owner.unfenced, owner.identity} - {"", self.store.task})
+            owner = replace(owner, identity=self.store.task, unfenced=unfenced, is_shared=True)
+        else:
+            for task in owner.unfenced:
+                await StateStore(self.db, task, name).fence_writers()
+            owner.unfenced = []
+        if not owner.unfenced:
+            stored = await find_storage(self.db, name)
+            owner.is_shared = stored is not None and stored.rows != 0
+        await owners.commit_state(owner)
 
     async def _refuse_twin(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case."""
@@ -206,7 +254,11 @@ class TablePreparer:
         staged = await describe_tables(self.db, write.staged)
         if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
             raise Permanent(loss, remedy=("to load it again, ", self.context.refresh), code="sink-behind")
-        await self.claim_table(write, stored)
+        is_shared = await self.claim_table(write, stored)
+        if is_shared and (stored := await find_storage(self.db, write.name)) and stored.name != write.name:
+            query = f"SELECT toUInt64(bitShiftRight(max({VERSION}), 88)) FROM {quote_name(stored.name)}"
+            [[newest]] = await self.db.fetch_rows(query)
+            state = replace(state, number=max(state.number, int(newest)))  # see `_rank_rows`
         write.columns = sorted({name for table in staged.values() for name in table.native})
         await self._protect_added_values(write.visible or write.name, write.columns, state)
         write.kept = await self.choose_kept_columns(write, stored, [*staged.values()], state)
@@ -245,7 +297,7 @@ class TablePreparer:
             return
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
         owner = name_shared_owner(self.store.task) if self.context.scope else self.store.task
-        if filled and (await StateStore(self.db, "", name).read_state()).identity == owner:
+        if filled and await StateStore(self.db, "", name).is_only_writer(owner):
             check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True, defaulted=stored.defaulted)
 
     async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:

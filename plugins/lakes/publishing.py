@@ -30,6 +30,7 @@ from collect_node.plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
     choose_on_delete,
+    explain_kept_rows,
 )
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
@@ -406,9 +407,12 @@ class TablePublisher:
 
 
 def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> PendingCommit:
-    """Return a commit that only upserts, if the user has not asked for deletes. Otherwise raise Permanent."""
-    if commit.staged.key and commit.on_delete == "keep" and not commit.continues:
-        return replace(commit, replaces=False)
+    """Return a commit that only upserts. Raises Permanent for a mirror, and for rows without a key."""
+    if commit.staged.key and not commit.continues:
+        if commit.on_delete != "keep":
+            table.context.warn(explain_kept_rows(f"the table {table.options.path}"))
+        files = [file for file in commit.staged.files if file not in TRUNCATION.files]
+        return replace(commit, replaces=False, staged=replace(commit.staged, files=files))
     raise build_foreign_rows_error(f"the table {table.options.path}")
 
 

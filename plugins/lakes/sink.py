@@ -471,7 +471,12 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     async def read_history(self, task: str) -> SinkHistory:
         generation, run = (state := await self._read_state(task)).published or (0, "")
-        return SinkHistory(identity=state.identity, generation=generation, run=run, bookmarks=state.bookmarks)
+        history = SinkHistory(identity=state.identity, generation=generation, run=run, bookmarks=state.bookmarks)
+        if state.identity or self.context.scope:
+            return history
+        others = await self._run((await self._open_task(task)).folder.list_other_writers)
+        exists = others and await self._run((await self._open_table("")).load)
+        return replace(history, others=others) if exists else history
 
     async def write_identity(self, task: str, identity: str) -> None:
         from plugins.lakes.publishing import load_writable

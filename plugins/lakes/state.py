@@ -237,7 +237,8 @@ class TaskFolder:
     def is_discarded(self, generation: int, run: str) -> bool:
         return self.store.has_file(f"{self._folder}/discarded/{generation}-{to_file_name(run)}")
 
-    def list_other_writers(self) -> list[str]:
-        """List the folders of the other tasks that have committed to the table."""
+    def list_other_writers(self) -> dict[str, str]:
+        """Map the folders of the other tasks that have committed to the table to their identities."""
         others = (folder for folder in self.store.list_paths(STATE_FOLDER) if folder != self._folder)
-        return [folder for folder in others if StateFile(self.store, f"{folder}/task", TaskState).read().tables]
+        states = {folder: StateFile(self.store, f"{folder}/task", TaskState).read() for folder in others}
+        return {folder: state.identity for folder, state in states.items() if state.tables}

@@ -5,6 +5,7 @@ its own position, so an older run cannot commit any more, and the shards of one 
 
 With `on_delete`, `_collect_keys` has each key that the task has written, with the last run that had it. A full run
 deletes or marks the documents of the other runs' keys. So documents from elsewhere stay, and none gets a version field.
+Another task that overwrites a document marks its key, so that the document stays.
 A run that starts over records its keys in any case, to count the documents that it leaves behind.
 """
 
@@ -15,7 +16,7 @@ from typing import Any
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
 from collect_node.plugin.context import Scope
 from collect_node.plugin.runs import rank_run, require_current_run
-from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_missed_deletes
+from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
@@ -64,6 +65,17 @@ async def track_refresh(target: Collection, context: SinkContext) -> bool:
     return await tasks.find_one({**task, "refresh": context.generation}) is not None
 
 
+async def mark_overwritten_keys(target: Collection, run: SinkContext, upserts: Sequence[Upsert], session: Any) -> None:
+    """Tell the other tasks that they have not written these documents last. With another key, that holds for all."""
+    keys = target.database[KEYS]
+    fields = " ".join(run.key)
+    for task in await keys.distinct("task", {"collection": target.name, "task": {"$ne": run.task}}):
+        owner = {"collection": target.name, "task": task}
+        ids = [{**owner, "fields": fields, "key": upsert.key} for upsert in upserts]
+        query = {"$or": [{"_id": {"$in": ids}}, {**owner, "fields": {"$ne": fields}}]}
+        await keys.update_many(query, {"$set": {"overwritten": True}}, session=session)
+
+
 class SeenKeys:
     """The keys that a task has written into a collection. `key`: their fields."""
 
@@ -97,6 +109,9 @@ class SeenKeys:
         if on_delete != "keep":
             if not (run.replaces and run.complete):
                 return
+            overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
+            if (await self._keys.delete_many(overwritten)).deleted_count:
+                context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
             await self._sweep_documents(run, is_soft=on_delete == "soft_delete")
             state = await tasks.find_one(task) or {}
             if "min_documents" in state and state.get("on_delete") != on_delete and "refresh" not in state:

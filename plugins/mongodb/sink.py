@@ -240,7 +240,10 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         ids = {
             index: build_upsert(documents[index], ["_id"]) for index, row in enumerate(batch.records) if "_id" in row
         }
-        if ids and await verify.has_joined_collection(self._target, context.task):
+        if ids and (
+            await verify.has_joined_collection(self._target, context.task)
+            or await verify.has_other_writer(self._target, context.task)
+        ):
             reason = 'the collection has a document with this _id; to replace it, give the sink key = ["_id"]'
             if taken := await find_existing(self._target, ids):
                 raise RecordsRefused([RecordError(batch.records[index], reason, code="key") for index in taken])
@@ -383,11 +386,17 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
 
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):
-            await verify.take_over_collection(await self._mongo.get_collection(), task)
+            target = await self._mongo.get_collection()
+            await target.database[runs.KEYS].delete_many({"collection": target.name, "task": {"$ne": task}})
+            await verify.take_over_collection(target, task)
 
     async def read_history(self, task: str) -> SinkHistory:
         with translate_mongo_errors(self.options):
-            return await verify.read_history(await self._mongo.get_collection(), task)
+            target = await self._mongo.get_collection()
+            history = await verify.read_history(target, task)
+            if history.identity or self.context.scope:
+                return history
+            return msgspec.structs.replace(history, others=await verify.list_other_writers(target, task))
 
     async def write_identity(self, task: str, identity: str) -> None:
         with translate_mongo_errors(self.options):
@@ -546,6 +555,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         if step.writes:
             if self._seen_keys is not None and upserts:
                 await self._seen_keys.record_keys(upserts, self._context.run, session)
+            if upserts and not self.context.scope:
+                await runs.mark_overwritten_keys(self._target, self._context, upserts, session)
             await self._target.bulk_write(await self._upserts.build_operations(step.writes, session), session=session)
         await self._advance_checkpoint(expected, step.end, len(upserts), session=session)
 

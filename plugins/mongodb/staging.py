@@ -23,7 +23,7 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Permanent, PluginContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin import PluginContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.context import Scope
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
@@ -32,7 +32,7 @@ from collect_node.plugin.runs import (
     decide_publication,
     rank_run,
 )
-from collect_node.plugin.tables import build_foreign_rows_error, explain_lost_values
+from collect_node.plugin.tables import build_foreign_rows_error, build_taken_error, explain_lost_values
 from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
@@ -61,13 +61,12 @@ class StagingCollection:
 
         context = self._context
         runs = self._target.database[RUNS]
-        others = {"collection": self._target.name, "task": {"$ne": context.task}}
-        if not is_shared and (other := await runs.find_one(others)):
-            raise Permanent(
-                f"the collection {self._target.name!r} belongs to task {other['task']}, so task {context.task} cannot "
-                "write there; choose another collection, or use mode upsert with a key",
-                code="table-taken",
-            )
+        if (
+            context.mode == "replace"
+            and not is_shared
+            and (other := await _find_other_task(self._target, context.task))
+        ):
+            raise build_taken_error(f"the collection {self._target.name!r}", other, context.task)
         run = match_run(self._target, context.task, context.run)
         stored: Any = await runs.find_one_and_update(
             {"_id": _format_run_id(self._target, context.task, context.run)},
@@ -139,7 +138,7 @@ async def _publish_staged_records(
         return  # a late run that only appends can still be added
     replaces = publication is Publication.REPLACE
     is_first = before is None and run_document["state"] == "open"
-    if replaces and is_first and not scope and await _has_foreign_documents(target, run.task):
+    if replaces and not scope and await _has_foreign_documents(target, run.task, is_first=is_first):
         raise build_foreign_rows_error(f"the collection {target.name!r}")
     if bookmarks:
         await bookmarks.commit_run(run, is_staged=True, replaces=replaces and not scope)
@@ -158,8 +157,18 @@ async def _publish_staged_records(
             await _drop_old_run(target, older, replaces=replaces)
 
 
-async def _has_foreign_documents(target: Collection, task: str) -> bool:
+async def _find_other_task(target: Collection, task: str) -> str:
+    """Return another task that has staged or upserted documents; "" if there is none."""
+    others = {"collection": target.name, "task": {"$ne": task}}
+    other = await target.database[RUNS].find_one(others)
+    other = other or await target.database[TASKS].find_one({**others, "opened": {"$exists": True}})
+    return str(other["task"]) if other else ""
+
+
+async def _has_foreign_documents(target: Collection, task: str, *, is_first: bool) -> bool:
     """Before the task's first staged run, only its upserts can have written documents."""
+    if not (is_first or await _find_other_task(target, task)):
+        return False
     states = await target.database[TASKS].find({"collection": target.name}).to_list()
     upserted = [state for state in states if state["task"] == task and "upserted" in state]
     is_own = len(states) == 1 and any(state.get("joined") is False for state in upserted)

@@ -14,6 +14,7 @@ import msgspec
 from collect_node.plugin import Permanent, Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
+from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import TASKS, match_scope
@@ -34,6 +35,16 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
         run=run,
         bookmarks=state.get("bookmarks", ""),
     )
+
+
+async def list_other_writers(target: Collection, task: str) -> dict[str, str]:
+    """Return `SinkHistory.others`. A task that has stored nothing but its identity has not written yet."""
+    has_written = [{"min_documents": {"$gt": 0}}, {"shared": {"$exists": True}}]
+    query = {"collection": target.name, "task": {"$ne": task}, "$or": has_written}
+    states = await target.database[TASKS].find(query).to_list(MAX_LISTED_WRITERS)
+    if not (states and await target.find_one({}, {"_id": 1})):
+        return {}
+    return {state["task"]: state.get("identity", "") for state in states}
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:

@@ -197,7 +197,7 @@ class Writer:
             task = state.get_task(self._shard.task)
             table = self.open_table(state, name)
             run = task.runs.get(self._shard.run, self._run)
-            if load or (run.is_staged and self._shard.replaces):
+            if load or (run.is_staged and self._shard.replaces and not run.upserts):
                 self._require_ownership(table, self._shard.task)
             keeps_types = self._context.scope or table.is_foreign(self._shard.task)
             starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
@@ -542,8 +542,10 @@ class Writer:
         for table, change in tables:
             if self._context.scope:
                 table.admit_scope(run.task)
-            if change.may_merge and table.is_foreign(run.task):
+            if change.may_merge and change.replaces and table.is_foreign(run.task):
                 change.replaces = False
+                if self._options.on_delete == "delete":
+                    self._context.warn(explain_kept_rows(f"table {table.name!r}"))
             if change.replaces:
                 self._require_ownership(table, run.task)
                 with self._report_lost_values(table, run.task, change, starts_over=change.starts_over):
@@ -565,7 +567,12 @@ class Writer:
     # ---- what the destination holds
 
     def read_history(self, task: str) -> SinkHistory:
-        return self._store.read_state().get_task(task).history
+        state = self._store.read_state()
+        history = state.get_task(task).history
+        others = {name: other.identity for name, other in state.tasks.items() if other.min_rows and name != task}
+        if history.identity or not others or self.open_table(state).table is None:
+            return history
+        return replace(history, others=others)
 
     def list_copies(self, task: str) -> list[str]:
         return [name for state in self._store.read_all_states() for name in state.get_task(task).min_rows]
@@ -585,6 +592,7 @@ class Writer:
         def change_owner(state: TargetState) -> None:
             self.open_table(state).own.owner = task
             state.get_task(task).take_over()
+            state.tasks = {task: state.tasks[task]}
 
         self._store.change_state(change_owner)
 

@@ -20,6 +20,10 @@ def name_shared_owner(task: str) -> str:
     return f"{name_main_task(task)} (sites)"  # as version 3.0 has stored it
 
 
+def is_shared_owner(owner: str) -> bool:
+    return owner.endswith(name_shared_owner(""))
+
+
 def build_missing_column_error(table: str, scope: Scope) -> Permanent:
     return Permanent(
         f"table {table!r} has no text column {scope.column}, so {scope.noun}s cannot write there; "

@@ -398,8 +398,8 @@ async def test_foreign_rows_stay_and_lost_rows_are_reported(db: Database) -> Non
     db.execute("DROP TABLE t")
     await run_task(db, "upsert", make_batch({"id": 2}), task="b", generation=1)
     assert (db.read_table(), await sink.verify_published("b", accept=False)) == ([{"id": 2}], "")
-    with pytest.raises(Permanent, match="belongs to task b"):
-        await run_task(db, "upsert", make_batch({"id": 1}), task="c")
+    with pytest.raises(Permanent, match="is the view of an upsert"):
+        await run_task(db, "replace", make_batch({"id": 1}), task="c")
     db.execute("DROP TABLE t")
     assert "does not exist" in await sink.verify_published("b", accept=False)
     assert await sink.verify_published("b", accept=True) == await sink.verify_published("b", accept=False) == ""

@@ -64,6 +64,7 @@ class CopyArguments:
     sink_table: str = ""
     incremental: str = ""
     write_mode: str = ""
+    replace_by: str = ""
     key: tuple[str, ...] = ()
     source_format: str = ""
     sink_format: str = ""
@@ -260,7 +261,7 @@ def build_task(
 
 
 def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
-    """Apply `--write-mode` and `--key`. Raises UsageError."""
+    """Apply `--write-mode`, `--replace-by` and `--key`. Raises UsageError."""
     if arguments.write_mode == "replace" and (arguments.incremental or arguments.follow):
         raise UsageError(
             f"--write-mode replace: with --{'follow' if arguments.follow else 'incremental'}, the new rows would "
@@ -268,6 +269,8 @@ def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
         )
     if arguments.write_mode:
         sink["mode"] = arguments.write_mode
+    if arguments.replace_by:
+        sink["replace_by"] = arguments.replace_by
     if arguments.key:
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
 
@@ -280,14 +283,22 @@ def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:
 
 
 def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry: Registry) -> None:
-    """Keep incremental copies apart that add to the same log. It stores their positions under the task's name."""
+    """Keep copies apart that add to the same destination. It stores their positions under the task's name.
+
+    An incremental copy into a table keeps its name, under which the next call finds its cursor.
+    """
     sink = registry.find_sink_traits(task["sink"])
-    if not (sink and sink.is_log) or task.get("mode") != "incremental" or task["name"] != name:
+    if task.get("mode") == "incremental":
+        is_shared = bool(sink and sink.is_log)
+        selection: list[object] = [arguments.schema, sorted(arguments.tables), arguments.query]
+    else:
+        is_shared = arguments.write_mode in ("append", "upsert") or bool(arguments.replace_by)
+        selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
+    if not is_shared or task["name"] != name:
         return
     place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(task["source"].get("url") or task["source"].get("path")))
     place = place if "://" in place else os.path.abspath(place)  # noqa: PTH100 -- links keep their names
-    selection = [place, arguments.schema, sorted(arguments.tables), arguments.query]
-    task["name"] = f"{name[:54].rstrip('-')}-{hash_value(selection)[:8]}"
+    task["name"] = f"{name[:54].rstrip('-')}-{hash_value([place, *selection])[:8]}"
 
 
 def to_task_name(text: str) -> str:

@@ -33,6 +33,9 @@ def copy_data(
         Literal["replace", "append", "upsert"] | None,
         Parameter(help="Replace the rows that the sink has, add to them, or update them by key."),
     ] = None,
+    replace_by: Annotated[
+        Text, Parameter(help="A column, such as day. Replace only the rows with the values that this copy brings.")
+    ] = "",
     key: Annotated[RepeatedOption, Parameter(help="The columns by which a database sink updates its rows.")] = (),
     transform: Annotated[
         RepeatedOption, Parameter(help="A Python function that changes each row, as file.py:name or module:name.")
@@ -86,7 +89,7 @@ def copy_data(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
         follow=follow, keep_slot=keep_slot, where=where, compute=compute,
-        functions=transform, limit=limit, write_mode=write_mode or "",
+        functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by,
     )  # fmt: skip
     if save is not None:
         session.save_task(arguments, save, yes=yes)

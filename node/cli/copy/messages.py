@@ -14,7 +14,7 @@ _ARGUMENTS = {
     "/source/url": "source", "/source/path": "source", "/sink/url": "sink", "/sink/path": "sink",
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",
     "/mode": "--incremental", "/incremental": "--incremental", "/incremental/field": "--incremental",
-    "/source/temporary_slot": "--follow", "/sink/mode": "--write-mode",
+    "/source/temporary_slot": "--follow", "/sink/mode": "--write-mode", "/sink/replace_by": "--replace-by",
 }  # fmt: skip
 COMMAND_WORDING = {
     "rerun": "repeat the command with{option}",

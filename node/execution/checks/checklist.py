@@ -6,6 +6,7 @@ from node.execution.checks import (
     cursor_gaps,
     empty_input,
     missing_cursor,
+    partial_partitions,
     plan_size,
     rewinds,
     sample_parts,
@@ -25,6 +26,7 @@ BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,
     missing_cursor.refuse_missing_cursor,
     empty_input.refuse_empty_result,
+    partial_partitions.refuse_partial_partitions,
 )
 
 

@@ -6,6 +6,7 @@ makes the decision. Sinks only report facts, and only if they are `Verifiable`.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
+    taken     The task is new there, and the sink is replaced or mirrored by another task, or is another tenant's.
     behind    The sink lacks published records, and the cursor is already past them.
     ahead     The sink has runs that the mesh does not know, so the old cursor would collect their records again.
 
@@ -48,6 +49,7 @@ from node.execution.pipeline.mask_keys import (
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import require_capability
+from plugins.tables.scopes import name_main_task
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -65,6 +67,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
     `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
     `row_filter`: see `hash_filter`; version 3.0.0 has stored none.
+    `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so.
@@ -81,8 +84,16 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     mask_keys: tuple[KeyBinding, ...] = ()
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
+    tenant: str = ""
+    is_exclusive: bool = False
     state_format: int = 0
     is_command: bool = False
+
+    @property
+    def needs_own_table(self) -> bool:
+        """A command does not, because it looks at the rows before each run. Only a command has a fingerprint."""
+        is_exclusive = self.is_exclusive if self.tenant else not self.keeps_rows
+        return is_exclusive and not (self.is_command or self.fingerprint)
 
     def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
@@ -150,6 +161,35 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     elif conflict.acceptance and (replaces or job.mode == "full"):
         conflict = msgspec.structs.replace(conflict, acceptance=_TAKE_OVER)
     return None if past.accept_sink and conflict.acceptance else conflict
+
+
+def _is_exclusive(facts: JobFacts, index: int) -> bool:
+    if facts.spec.mode == "full":
+        return facts.spec.sink[index].get("mode") not in ("append", "upsert")
+    return facts.follows_log
+
+
+def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> str:
+    """Say why the task must not add rows to those of the other tasks; "" if it may.
+
+    A sink refuses an exclusive task by itself. Version 3.0.0 let an upsert join any table, so a doubt does not stop it.
+    """
+    if _is_exclusive(facts, index):
+        return ""
+    job = facts.job
+    upserts = facts.spec.sink[index].get("mode") == "upsert"
+    is_accepted = job.past is not None and job.past.accept_sink and not job.fingerprints
+    for task, text in history.others.items():
+        other = decode_identity(text)
+        if upserts and not (other and other.tenant):
+            continue
+        if other and (other.tenant or "default") != facts.spec.tenant:
+            return "it belongs to another tenant; choose another destination"
+        if other is None or name_main_task(task) != task or other.needs_own_table:
+            remedy = "" if job.fingerprints else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
+            if not is_accepted:
+                return f"it belongs to task {task}, which replaces or mirrors it; choose another destination{remedy}"
+    return ""
 
 
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
@@ -276,6 +316,8 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     if past is None:
         return
     state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
+    if state.history.others and (reason := _explain_taken_sink(facts, index, state.history)):
+        raise SinkConflict(reason, code="table-taken", generation=job.generation)
     if conflict := find_sink_conflict(job, facts.spec, past, state):
         raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
     if has_mask_keys(facts):
@@ -438,6 +480,8 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     assert job.past is not None
     if job.mode != "full" and job.replaces and history.run and facts.stream_name and facts.spec.transform:
         return False
+    if history.others and _explain_taken_sink(facts, 0, history):
+        return False
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:
         is_loss = has_lost_rows and not facts.spec.expect.consumed
@@ -506,6 +550,8 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         transforms=hash_transforms(facts.spec),
         row_filter=hash_filter(facts.spec),
         mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
+        tenant=facts.spec.tenant,
+        is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         is_command=job.fingerprints or bool(job.bookmarks),
     )

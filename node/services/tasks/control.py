@@ -1063,7 +1063,7 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
     return {
-        "the source": source,
+        "the source": None if all(table.get("replace_by") for table in spec.sink) else source,  # as for another day
         "the sink": extract_sink_identities(spec, registry),
         "the transforms": transforms,
         "the mode": spec.mode,

@@ -159,7 +159,7 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True):
 class CsvSink(FileSink[CsvSinkOptions]):
     """A folder of CSV files, or a single file."""
 
-    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "columns", "delimiter", "null"})
+    defining_options = FileSink.defining_options | {"columns", "delimiter", "null"}
     format = "csv"
     _is_provisional = False
     """The columns are those of an announcement, so the first records may still add some."""

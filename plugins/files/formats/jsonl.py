@@ -147,7 +147,6 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True):
 class JsonlSink(FileSink[JsonlSinkOptions], AcceptsStructs):
     """A folder of JSON Lines files, or a single file."""
 
-    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp"})
     format = "jsonl"
 
     @property

@@ -90,7 +90,7 @@ class ParquetPart(PartWriter):
 class ParquetSink(FileSink[ParquetSinkOptions]):
     """A folder of Parquet files, or a single file."""
 
-    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "types", "native_types"})
+    defining_options = FileSink.defining_options | {"types", "native_types"}
     format = "parquet"
     typed = True
 

@@ -9,6 +9,7 @@
     merging     merges small parts
     folder      changes the log, and makes the folder show it
     publishing  adds a run to the log
+    guests      lets other tasks append to the folder
     history     writes the changes of a database, with a folder for each table
     erasing     rewrites files to erase records
     verify      reports which runs and parts a folder still has

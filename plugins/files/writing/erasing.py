@@ -49,7 +49,7 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
 def has_remains(store: FileStore, erasure: Erasure) -> bool:
     """Check whether the log or a commit record has one of the values as a position or a cursor."""
     runs = (log := _read_whole_log(store)).runs
-    if occurs_in_bookmarks(erasure, log.bookmarks):
+    if any(occurs_in_bookmarks(erasure, writer.bookmarks) for writer in (log.get_history(), *log.guests.values())):
         return True
     checkpoints = [
         *((end.position, end.high) for run in runs for end in run.shards.values()),

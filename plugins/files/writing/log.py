@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Position, Retryable
+from collect_node.plugin import Position, Retryable, SinkHistory
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.runs import PublishedResult, RunRank, rank_run, select_published_runs
 from plugins.files.stores.store import FileStore
@@ -36,6 +36,8 @@ from plugins.files.writing.commits import (
 
 LOG_FOLDER = f"{COMMITS_FOLDER}/@log"
 PAGES_FOLDER = "_manifests"
+ALIAS_MARK = "+g"
+"""Is part of the name under which the log has the run of a guest."""
 RUNS_PER_PAGE = 5
 """More make fewer pages, but each run reads two pages' worth of entries and looks for their files."""
 
@@ -154,6 +156,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         forgotten: The generation and id of the newest empty run that has left the log.
         compacted: The generation and id of the newest run whose files may hold records of earlier runs.
         bookmarks: See `collect_node.plugin.bookmarks`.
+        guests: Task -> its last run and its bookmarks; see `guests`.
+        owner_run: With guests: the generation and id of the owner's last run.
         renames: Visible name -> hidden name, of the files that this version adds or replaces.
 
     """
@@ -166,6 +170,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
     forgotten: tuple[int, str] | None = None
     compacted: tuple[int, str] | None = None
     bookmarks: str = ""
+    guests: dict[str, SinkHistory] = {}
+    owner_run: tuple[int, str] = (0, "")
     renames: dict[str, str] = {}
     obsolete_files: list[str] = []
     obsolete_folders: list[str] = []
@@ -185,11 +191,21 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
     def list_visible_parts(self) -> list[PublishedPart]:
         return [part for run in self.list_visible_runs() for part in run.parts]
 
+    def get_history(self, guest: str | None = None) -> SinkHistory:
+        """Return the last run and the bookmarks of a guest, or else of the owner."""
+        if guest is not None:
+            return self.guests.get(guest, SinkHistory())
+        is_last = self.runs and not self.guests
+        generation, run = (self.runs[-1].generation, self.runs[-1].run) if is_last else self.owner_run
+        return SinkHistory(generation=generation, run=run, bookmarks=self.bookmarks)
+
     def get_columns(self, generation: int) -> list[str]:
         return next((run.columns for run in reversed(self.runs) if run.columns and run.generation == generation), [])
 
     def may_have_forgotten(self, generation: int, run: str) -> bool:
-        return self.forgotten is not None and rank_run(generation, run) <= rank_run(*self.forgotten)
+        if self.forgotten is None or ALIAS_MARK in run:
+            return False
+        return rank_run(generation, run) <= rank_run(*self.forgotten)
 
     def add_run(self, generation: int, name: str) -> PublishedRun:
         run = PublishedRun(run=name, generation=generation)

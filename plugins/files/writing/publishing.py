@@ -8,10 +8,10 @@ import contextlib
 import json
 from dataclasses import dataclass
 
-from collect_node.plugin import Permanent, Retryable, RunSummary
+from collect_node.plugin import Permanent, Retryable, RunSummary, SinkHistory
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import rank_run
+from collect_node.plugin.runs import build_superseded_error, rank_run, require_current_run
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
     CommitChain,
@@ -22,7 +22,16 @@ from plugins.files.writing.commits import (
     remove_stray_folder,
 )
 from plugins.files.writing.folder import OutputFolder
-from plugins.files.writing.log import PageLost, PublishedRun, PublishLog, ShardEnd, is_forgotten_run
+from plugins.files.writing.guests import record_guest_run, require_append
+from plugins.files.writing.log import (
+    ALIAS_MARK,
+    PageLost,
+    PublishedPart,
+    PublishedRun,
+    PublishLog,
+    ShardEnd,
+    is_forgotten_run,
+)
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
 
@@ -44,7 +53,10 @@ def build_published_error(run: str) -> Permanent:
 
 @dataclass(frozen=True, kw_only=True)
 class RunPublisher:
-    """Publishes one run. `path`: for errors. `empty_partition`: the folder for a file without records."""
+    """Publishes one run. `path`: for errors. `empty_partition`: the folder for a file without records.
+
+    `guest_run`: the run whose alias `summary` is. `replace_by`: the name in the folders of the partitions to replace.
+    """
 
     folder: OutputFolder
     summary: RunSummary
@@ -52,6 +64,8 @@ class RunPublisher:
     suffix: str
     empty_partition: str
     compact: bool
+    guest_run: RunSummary | None = None
+    replace_by: str = ""
 
     def publish_run(self) -> None:
         self.folder.update_log(self._add_to_log, publishes=True)
@@ -62,9 +76,13 @@ class RunPublisher:
         before = log.select_result()
         if before.is_superseded(summary.generation, summary.run):
             remove_stray_folder(store, summary.run)
+            if self.guest_run:
+                raise build_superseded_error(self.guest_run.run)
             return False
+        owner = log.get_history()
         if (run := self._find_open_run(log)) is None:
             return False
+        self._admit_run(log, owner)
         shards = sorted(set(summary.shards) - run.shards.keys())
         run.replaces = run.replaces or summary.replaces
         run.complete = summary.complete
@@ -72,6 +90,8 @@ class RunPublisher:
             self._advance_bookmarks(log)
         columns = self._add_shards(run, shards)
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
+        if self.replace_by and run.parts:
+            self._drop_replaced_parts(log, run)
         self._merge_parts(log, run)
         if log.select_result().floor != before.floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
@@ -80,10 +100,45 @@ class RunPublisher:
         self._advance_check(log)
         return True
 
+    def _admit_run(self, log: PublishLog, owner: SinkHistory) -> None:
+        """Raise Permanent if the run would delete rows of other tasks or later runs. `owner`: its history so far."""
+        run = self.guest_run or self.summary
+        last = log.get_history(run.task) if self.guest_run else owner
+        require_append(log, run, self.path, is_guest=self.guest_run is not None)
+        if self.replace_by and last.run:
+            require_current_run((run.generation, run.run), (last.generation, last.run))
+        if self.guest_run:
+            log.owner_run = (owner.generation, owner.run)
+        elif log.guests:
+            log.owner_run = max(log.owner_run, (run.generation, run.run))
+
+    def _drop_replaced_parts(self, log: PublishLog, run: PublishedRun) -> None:
+        """Remove the files that other runs have in the partitions of this one."""
+        log.load_pages(self.folder.store, lambda archive: archive.files)
+        partitions = {*map(self._find_partition, run.parts)}
+        for other in log.list_visible_runs():
+            if other is not run:
+                parts = {
+                    part.file: part for part in other.parts if part.records and self._find_partition(part) in partitions
+                }
+                log.discard_parts(parts.values())
+                other.erased += sum(part.records for part in parts.values())
+                other.parts = [part for part in other.parts if part.file not in parts]
+
+    def _find_partition(self, part: PublishedPart) -> str:
+        for folder in part.file.split("/")[:-1]:
+            if folder.startswith(f"{self.replace_by}="):
+                return folder
+        problem = f"{self.path} has files that are not partitioned by {self.replace_by}, such as {part.file}"
+        raise Permanent(f"{problem}; choose another folder, or replace all of its rows once", code="partition")
+
     def _advance_bookmarks(self, log: PublishLog) -> None:
         """If the cursor has moved, give the run up. The next publish then removes its hidden files."""
         try:
-            log.bookmarks = advance_bookmarks(log.bookmarks, self.summary)
+            if self.guest_run:
+                record_guest_run(log, self.guest_run)
+            else:
+                log.bookmarks = advance_bookmarks(log.bookmarks, self.summary)
         except Permanent:
             remove_stray_folder(self.folder.store, self.summary.run)
             raise
@@ -196,8 +251,9 @@ class RunPublisher:
         """Take the empty runs before the newest complete one out of the log."""
         newest = max((run.rank for run in log.runs if run.complete), default=None)
         empty = [run for run in log.runs if run.is_empty and newest is not None and run.rank < newest]
-        if empty and not log.may_have_forgotten(empty[-1].generation, empty[-1].run):
-            log.forgotten = (empty[-1].generation, empty[-1].run)
+        for run in empty:
+            if not (ALIAS_MARK in run.run or log.may_have_forgotten(run.generation, run.run)):
+                log.forgotten = (run.generation, run.run)
         names = {run.run for run in empty}
         log.runs = [run for run in log.runs if run.run not in names]
 

@@ -1,6 +1,6 @@
 """Writes a run into a folder of files: parts, commits, publishing. Subclasses know the format.
 
-    <folder>/.collect-owner                       the one task that may write here
+    <folder>/.collect-owner                       the first task that wrote here; see `guests` for the others
     <folder>/<run>~<shard>~<from>.ext             published parts
     <folder>/country=DE/<run>~<shard>~<from>.ext  published parts of a partition
     <folder>/_commits/…                           the commit chains, the publish log, and unpublished parts
@@ -55,10 +55,11 @@ from collect_node.plugin import (
 from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
-from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.remedies import Phrase
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
+from collect_node.plugin.tables import ReplaceBy
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -87,7 +88,14 @@ from plugins.files.writing.copies import PublishedFiles
 from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
-from plugins.files.writing.history import JOURNAL_TABLE, FileHistory, FolderSink
+from plugins.files.writing.guests import (
+    GUESTS_FOLDER,
+    alias_run,
+    forget_guests,
+    read_guest_identity,
+    write_guest_identity,
+)
+from plugins.files.writing.history import JOURNAL_TABLE, FileHistory, FolderSink, read_journal
 from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
@@ -95,7 +103,7 @@ from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.scopes import name_shared_owner
+from plugins.tables.scopes import is_shared_owner, name_shared_owner
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -114,7 +122,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     path: Annotated[
         str,
         about(
-            "A folder for this task alone, below a root or at an address such as `s3://bucket/folder`; also `az://`, "
+            "A folder below a root or at an address such as `s3://bucket/folder`; also `az://`, "
             "`abfss://`, `gs://` and `sftp://`. A path that ends like a file, such as `out/sales.csv`, makes one file.",
             "out/weather",
         ),
@@ -134,6 +142,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
             True,
         ),
     ] = False
+    replace_by: ReplaceBy = None
 
     s3: S3 | None = None
     azure: Azure | None = None
@@ -144,6 +153,9 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     def __post_init__(self) -> None:
         check_store(self)
         check_partition(self.partition)
+        if self.replace_by and self.replace_by not in self.partition:
+            remedy = f"name a folder, and {SetOption('sink.partition', [*self.partition, self.replace_by])}"
+            raise InvalidOption("replace_by", "the sink is not partitioned by this column", remedy=remedy)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         yield from find_ignored_access(self)
@@ -163,6 +175,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     modes = frozenset({"append", "replace"})
     stages_runs = separates_sites = keeps_bookmarks = True
     operational_options = STORE_ACCESS | {"compact"}
+    defining_options = frozenset({"path", "partition", "replace_by", "s3", "azure", "gcs", "sftp"})
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
@@ -178,6 +191,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._published_end: ShardEnd | None = None
         self._is_announced = False
         self._closed = False
+        self.may_be_guest = True
         self._mutex = threading.Lock()  # a cancelled commit continues in its thread; shutdown waits for it
 
     @classmethod
@@ -195,7 +209,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def discard_run(cls, roots: Roots, path: str, run: str) -> None:
         with contextlib.closing(FolderStore(roots, split_sink_path(path, cls.format)[0])) as store:
             runs = read_log(store).runs
-            if not runs:
+            if not (runs or store.list_files(GUESTS_FOLDER)):
                 store.remove_folder(COMMITS_FOLDER)
                 store.remove_files([OWNER_FILE])
             elif run not in (published.run for published in runs):
@@ -207,7 +221,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
     @classmethod
     async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Sink:
-        return FileHistory(await create_sink(JOURNAL_TABLE), create_sink, is_shared=is_shared)
+        async def create_own_sink(table: str) -> Any:
+            sink = await create_sink(table)
+            sink.may_be_guest = False
+            return sink
+
+        return FileHistory(await create_own_sink(JOURNAL_TABLE), create_own_sink, is_shared=is_shared)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -265,7 +284,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
         schema = await self._call_store(self._read_newest_schema)
-        return msgspec.structs.replace(stored, schema=schema, has_columns=bool(schema.fields))
+        is_shared = bool((await self.use_store(read_log)).guests)
+        return msgspec.structs.replace(stored, schema=schema, has_columns=bool(schema.fields), is_shared=is_shared)
 
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         batches = self._read_files(copy, selection)
@@ -276,6 +296,9 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         await self._call_store(self._read_owner, self._store)
         await self._call_store(self._store.make_folder, "")
         await self._call_store(self._store.replace_file, OWNER_FILE, msgspec.json.encode(FolderOwner(task=task)))
+        await self._call_store(self._store.remove_folder, GUESTS_FOLDER)
+        if (await self.use_store(read_log)).guests:
+            await self._call_store(self._build_folder(task).update_log, forget_guests)
 
     async def read_history(self, task: str) -> SinkHistory:
         return await self._call_store(self._read_history, task)
@@ -286,16 +309,17 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     async def verify_published(self, task: str, *, accept: bool) -> str:
         if not accept:
             return await self._call_store(describe_missing_files, self._store)
-        await self._call_store(
-            self._build_folder(task).update_log, functools.partial(accept_missing_files, self._store)
-        )
+        folder = self._build_folder(await self._call_store(self._find_owner, task) or task)
+        await self._call_store(folder.update_log, functools.partial(accept_missing_files, self._store))
         return ""
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        if (await self._call_store(self._read_owner, self._store)).task != context.task:
+        if not (owner := await self._call_store(self._find_owner, context.task)):
             return {}
+        if owner != context.task:
+            context = alias_run(await self.use_store(read_log), context)
         return await self._call_store(
             verify_shards, self._store, context.generation, context.run, shards, discard=discard
         )
@@ -304,8 +328,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         return await self._call_store(self._erase_records, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        is_owner = (await self._call_store(self._read_owner, self._store)).task == erasure.task
-        remains = is_owner and await self._call_store(has_remains, self._store, erasure)
+        owner = await self._call_store(self._find_owner, erasure.task)
+        remains = owner and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
 
     async def shutdown(self) -> None:
@@ -416,9 +440,11 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     # ---- one shard
 
     def _open_shard(self, context: SinkContext) -> Checkpoint:
+        self.may_be_guest &= context.mode == "append"
+        if self._claim_folder(context.task) != context.task:
+            context = alias_run(read_log(self._store), context)
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
-        self._claim_folder(context.task)
         try:
             is_new = self._chain.create_folder(context.run, context.generation)
         except FileNotFoundError:  # another node is removing the folder of the run
@@ -472,7 +498,13 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         )
         return owner
 
-    def _claim_folder(self, task: str, identity: str = "") -> None:
+    def _find_owner(self, task: str) -> str:
+        """Return the owner of the folder; "" unless this task writes there."""
+        owner = self._read_owner(self._store).task
+        return owner if owner == task or read_guest_identity(self._store, task) else ""
+
+    def _claim_folder(self, task: str, identity: str = "") -> str:
+        """Make the task the owner or a guest, and return the owner. Raises Permanent if it can be neither."""
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
         if self._scopes_store is not None:
             self._claim_for_scopes(self._scopes_store, name_shared_owner(task))
@@ -491,9 +523,19 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        owner = _require_owner(self._read_owner(self._store), self._path, task)
-        if identity and identity != owner.identity:
+        owner = self._read_owner(self._store)
+        if owner.task != task and not self._admits_guest(owner):
+            _require_owner(owner, self._path, task)
+        if identity and owner.task != task:
+            write_guest_identity(self._store, task, identity)
+        elif identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
+        return owner.task
+
+    def _admits_guest(self, owner: FolderOwner) -> bool:
+        """The folders of scopes and the histories of changes have a single writer."""
+        is_plain = owner.task != "unknown" and not (self.context.scope or is_shared_owner(owner.task))
+        return self.may_be_guest and is_plain and not read_journal(self._store).sequence
 
     def _claim_for_scopes(self, store: FileStore, owner: str) -> None:
         """Claim the folder that has the folders of all scopes."""
@@ -516,10 +558,14 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             )
 
     def _read_history(self, task: str) -> SinkHistory:
+        log = read_log(self._store)  # first: if it has runs, the folder has an owner
         owner = self._read_owner(self._store)
-        if owner.task not in (task, "unknown"):
-            self._claim_folder(task)  # raises the error that names the owner
-        return _build_history(read_log(self._store), owner, task)
+        if owner.task in (task, "unknown"):
+            return _build_history(log, owner, task)
+        self._claim_folder(task)
+        identity = read_guest_identity(self._store, task)
+        others = {} if identity else {owner.task: owner.identity}
+        return msgspec.structs.replace(log.get_history(task), identity=identity, others=others)
 
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
@@ -531,11 +577,14 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         has_file = bool(self._single_file) and self._parent_store.has_file(self._single_file)
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
         others = [name for name in others if name != MANIFEST_FILE]
+        history = _build_history(log, owner, task)
+        if owner.task != task and (identity := read_guest_identity(self._store, task)):
+            history = msgspec.structs.replace(log.guests.get(task, history), identity=identity)
         return SinkContent(
-            history=_build_history(log, owner, task),
             records=rows or None,
             has_records=rows > 0 or (has_file and not (runs and owner.task == task)),
-            is_foreign=owner.task != task and (has_file or owner.task != "unknown"),
+            history=history,
+            is_foreign=bool(log.guests) or (owner.task != task and (has_file or owner.task != "unknown")),
             warning=f"{self._path} also has files that are not part of the copy, such as {others[0]}" if others else "",
         )
 
@@ -654,16 +703,18 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
                 yield from self._read_file(file, copy, selection)
 
     def _erase_records(self, erasure: Erasure) -> int:
-        if self._read_owner(self._store).task != erasure.task:
+        if not (owner := self._find_owner(erasure.task)):
             return 0
         erase_filter = functools.partial(self._filter_erased_records, erasure)
-        return erase_from_folder(self._build_folder(erasure.task), erase_filter, plan=erasure.plan)
+        return erase_from_folder(self._build_folder(owner), erase_filter, plan=erasure.plan)
 
     def _publish_run(self, run: RunSummary) -> None:
-        self._claim_folder(run.task)
+        owner = self._claim_folder(run.task)
         RunPublisher(
-            folder=self._build_folder(run.task),
-            summary=run,
+            folder=self._build_folder(owner),
+            summary=run if owner == run.task else alias_run(read_log(self._store), run),
+            guest_run=None if owner == run.task else run,
+            replace_by=(self.options.replace_by or "").replace(":", "_"),
             path=self._path,
             suffix=SUFFIXES[self.format][0],
             empty_partition=self._partitions.choose_folder({}) if self._partitions else "",
@@ -686,19 +737,17 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
 
 def _build_history(log: PublishLog, owner: FolderOwner, task: str) -> SinkHistory:
-    generation, run = (log.runs[-1].generation, log.runs[-1].run) if log.runs else (0, "")
     bookmarks = log.bookmarks if owner.task == task else ""
-    return SinkHistory(identity=owner.identity, generation=generation, run=run, bookmarks=bookmarks)
+    return msgspec.structs.replace(log.get_history(), identity=owner.identity, bookmarks=bookmarks)
 
 
-def _require_owner(owner: FolderOwner, path: str, task: str) -> FolderOwner:
+def _require_owner(owner: FolderOwner, path: str, task: str) -> None:
     if owner.task != task:
         raise Permanent(
             f"folder {path!r} belongs to task {owner.task}, so task {task} cannot write there; "
             "choose another path, or move the folder away if its task no longer exists",
             code="folder-taken",
         )
-    return owner
 
 
 def split_sink_path(path: str, plugin: str) -> tuple[str, str]:

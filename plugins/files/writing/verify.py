@@ -25,7 +25,8 @@ from plugins.files.writing.commits import (
     get_run_folder,
     read_folder_owner,
 )
-from plugins.files.writing.log import PageLost, PublishedPart, PublishLog, is_current_version, read_log
+from plugins.files.writing.guests import read_guest_identity
+from plugins.files.writing.log import ALIAS_MARK, PageLost, PublishedPart, PublishLog, is_current_version, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE, encode_manifest
 
 MANY_FILES = 200
@@ -110,6 +111,8 @@ def verify_shards(
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
     """Check the manifest and the files against the publish log; see `WritesFiles.verify`."""
     store = FolderStore(roots, folder)
+    if read_guest_identity(store, task):
+        raise Permanent("the folder is shared, and is checked with the task that has created it", code="folder-taken")
     repaired = False
     log, problems = _check_manifest(store, task)
     if problems and repair:
@@ -122,7 +125,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
     unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else ()
     problems += [("part", name, "is in the folder and not in the manifest") for name in sorted(unlisted)]
-    records = {run.run: run.records for run in runs}
+    records = {run.run: run.records for run in runs if ALIAS_MARK not in run.run}
     size = sum(part.bytes for part in parts)
     return FolderReport(folder=folder, runs=records, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
 

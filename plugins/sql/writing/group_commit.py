@@ -55,8 +55,10 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
     _, name = _get_target(commit)
     publication = decide_publication(run, state.published)
     is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
-    is_taken = state.has_other_writer and not run.key
+    is_taken = state.has_other_writer and run.replaces and not run.key
     if not is_next or is_taken or not _continues_deletes(commit, state):
+        return None
+    if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
         return None
     if not commit.accepts_history(state.history, rows < (state.min_rows or 0)):
         return None
@@ -101,6 +103,9 @@ class _KnownClaims(TableOwnership):
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         for column in columns:
             self._claims.setdefault((name, claim), set()).add(self.db.fold_case(column))
+
+    async def _refresh_other_claims(self, name: str) -> None:
+        """A group widens no column."""
 
     async def _refuse_twin_table(self, name: str) -> None:
         """`_create_tables` compares the names of all tables at once."""
@@ -181,6 +186,14 @@ class _Load:
             on_delete=_get_on_delete(commit),
         )
         self.sweeps = self.writer.on_delete != "keep" and commit.run.replaces and commit.run.complete
+
+    async def may_share_table(self) -> bool:
+        """Check that the other tasks of the table admit this one, and need not learn which keys it overwrites."""
+        commit = self.commits[0]
+        if commit.run.key and await self.writer.ownership.list_deleting_tasks(self.name):
+            return False
+        others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
+        return not others or commit.accepts_history(replace(self.state.history, others=others), False)
 
     async def prepare_writes(self) -> None:
         """Convert the rows, or find the columns of a missing table. Raises an error if a row does not fit."""
@@ -290,6 +303,8 @@ class GroupCommit:
             await catalog.explain_missing_rollback(self.schema, name)
             or (replaces and await catalog.read_triggers(self.schema, name))  # see `triggers`
         ):
+            return False
+        if load.state.has_other_writer and not await load.may_share_table():
             return False
         if load.commits[0].run.key and self._rows[name] and (name, TableClaim.OPENED) not in load.claims:
             load.claims[name, TableClaim.JOINED] = {""}

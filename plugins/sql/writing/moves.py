@@ -33,6 +33,7 @@ class TableMove:
         columns: The name of a column of the table -> the staged column that fills it.
         key: A staged row updates the row that has the same values in these columns. Empty: it is inserted.
         replaces: The rows that are not staged are deleted.
+        partitions: With `replaces`: only these rows are replaced.
         has_other_columns: The table has columns that the task does not write.
         filled_columns: Those of them in which somebody has stored values.
         redefine: Empties the table and gives it new types. Returns False if the table stays as it is.
@@ -45,6 +46,7 @@ class TableMove:
     columns: Mapping[str, Column] = dataclasses.field(default_factory=dict)
     key: Sequence[str] = ()
     replaces: bool = False
+    partitions: SqlCondition | None = None
     has_other_columns: bool = False
     filled_columns: Sequence[str] = ()
     redefine: Callable[[Sequence[ForeignKey]], Awaitable[bool]] | None = None
@@ -147,6 +149,8 @@ class RowMover:
         in_place = await self._should_update_in_place(moves, deletions)
         for move in moves:
             move.key = await self._choose_merge_key(move) if in_place else ()
+            if move.key and move.partitions:
+                await self._protect_other_partitions(move, move.partitions)
         deletions = [self._build_deletion(move, move.key) for move in moves]
         if self._has_moved_referrers(deletions) and await find_blocking_key(self.db, deletions):
             outside = [
@@ -157,6 +161,17 @@ class RowMover:
                 return deletions
         await delete_together(self.db, deletions)
         return []
+
+    async def _protect_other_partitions(self, move: TableMove, partitions: SqlCondition) -> None:
+        """Raise Permanent if an update by key would overwrite a row that is not to be replaced."""
+        key = self.db.quote_columns(move.key)
+        statement = (
+            f"SELECT 1 FROM {self.schemas.quote_table(move.name)} "
+            f"WHERE ({key}) IN (SELECT {key} {move.staged.text}) AND ({partitions.text}) IS NOT TRUE LIMIT 1"
+        )
+        if await self.db.fetch_rows(statement, *move.staged.values, *partitions.values):
+            problem = f"table {move.name!r} has a row with the same {', '.join(move.key)} in another partition"
+            raise Permanent(f"{problem}; load both partitions together, or upsert by that key", code="refused")
 
     def _has_moved_referrers(self, deletions: Sequence[Deletion]) -> bool:
         return any(key.child in self._moved for deletion in deletions for key in deletion.keys)
@@ -187,8 +202,11 @@ class RowMover:
         """Select the rows that no staged row updates by this key."""
         table = self.schemas.quote_table(move.name)
         keys = self._incoming[move.name]
+        replaced = self.schemas.own_rows
+        if move.partitions:
+            replaced = join_and([replaced, move.partitions])
         if not key:
-            return Deletion(table, keys, self.schemas.own_rows)
+            return Deletion(table, keys, replaced)
         same = []
         referenced = {column for foreign_key in keys for column in foreign_key.referenced}
         for name in sorted({*key, *referenced} & {*move.columns}):
@@ -197,7 +215,7 @@ class RowMover:
             if move.columns[name].kind == "text":
                 same.append(" = ".join(map(self.db.exact_text.format, pair)))
         missing = SqlCondition(f"NOT EXISTS (SELECT 1 {move.staged.text} AND {' AND '.join(same)})", move.staged.values)
-        return Deletion(table, keys, join_and([self.schemas.own_rows, missing]))
+        return Deletion(table, keys, join_and([replaced, missing]))
 
     async def _insert_staged_rows(self, moves: Sequence[TableMove]) -> None:
         db = self.db

@@ -14,8 +14,9 @@ from collect_node.plugin import Field, Permanent
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
-from plugins.sql.database import PLACEHOLDER, Column, TableSchema
+from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
+from plugins.sql.writing.state import TABLES
 from plugins.tables.scopes import name_shared_owner
 
 _FIELDS = ("task", "name", "claim", "field")
@@ -48,6 +49,8 @@ class TableClaim(enum.StrEnum):
     """An erasure or a retention rule has deleted most of its rows."""
     SWEPT = "swept"
     """Its last full run has applied the `on_delete` that the claim names. It ends with a run that has another."""
+    TRACKS = "tracks"
+    """It records the keys that it writes, for `on_delete`. Other tasks mark those that they overwrite."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
 
@@ -60,6 +63,8 @@ class TableOwnership(SinkPart):
     _claims: Claims = dataclasses.field(default_factory=dict)
     _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
     """The description of each table after which the claims were last read."""
+    _other_claims: Claims = dataclasses.field(default_factory=dict)
+    """`CREATED` and `DECLARED` of the other writers. Any task may widen a column that one of them has created."""
 
     @property
     def owner(self) -> str:
@@ -85,6 +90,36 @@ class TableOwnership(SinkPart):
         statement += f" AND name = {PLACEHOLDER}" * len(names)
         for name, claim, field in await self.db.fetch_rows(statement, self.task, self.owner, *names):
             self._claims.setdefault((name, claim), set()).add(field)
+
+    async def _select_other_claims(self, name: str, columns: str, *kinds: TableClaim) -> Sequence[Row]:
+        """Select from the claims of the other tasks that fill a table. A scope sees none."""
+        if self.schemas.scope:
+            return ()
+        writers = f"SELECT task FROM {self.state.quoted_names[TABLES]} WHERE name = {PLACEHOLDER}"
+        statement = (
+            f"SELECT DISTINCT {columns} FROM {self.state.quoted_claims} "
+            f"WHERE task IN ({writers} AND task <> {PLACEHOLDER}) "
+            f"AND name = {PLACEHOLDER} AND claim IN ({', '.join(PLACEHOLDER * len(kinds))})"
+        )
+        return await self.db.fetch_rows(statement, name, self.task, name, *map(str, kinds))
+
+    async def list_deleting_tasks(self, name: str) -> list[str]:
+        """List the other tasks whose `on_delete` deletes the rows that they have written last."""
+        rows = await self._select_other_claims(name, "task", TableClaim.TRACKS, TableClaim.SWEPT)
+        return sorted(task for (task,) in rows)
+
+    async def _refresh_other_claims(self, name: str) -> None:
+        rows = await self._select_other_claims(name, "claim, field", TableClaim.CREATED, TableClaim.DECLARED)
+        for claim, field in rows:
+            self._other_claims.setdefault((name, claim), set()).add(field)
+
+    def _merge_claims(self, name: str, claim: TableClaim) -> set[str]:
+        return self.get_claimed_columns(name, claim) | self._other_claims.get((name, claim), set())
+
+    async def lock_writers(self, name: str) -> bool:
+        """Make the other tasks of a table wait at this call until the transaction ends. False: there are none."""
+        statement = f"SELECT task FROM {self.state.quoted_names[TABLES]} WHERE name = {PLACEHOLDER} ORDER BY task, run"
+        return any(task != self.task for (task,) in await self.db.fetch_rows(statement + self.db.for_update, name))
 
     async def reload_claims(self) -> None:
         """Forget the claims of a transaction that was rolled back."""
@@ -151,12 +186,12 @@ class TableOwnership(SinkPart):
         filled = " OR ".join(f"{column} IS NOT NULL" for column in added)
         return bool(await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {filled} LIMIT 1"))
 
-    async def list_filled_columns(self, name: str) -> list[str]:
+    async def list_filled_columns(self, name: str, among: SqlCondition | None = None) -> list[str]:
         """List the columns in which somebody has stored values, and which neither the task nor the database fills."""
         own = self.get_claimed_columns(name, TableClaim.CREATED) | self.get_claimed_columns(name, TableClaim.WROTE)
         columns = await self.schemas.describe_columns(name)
         others = [column.name for field, column in columns.items() if field not in own and field != DELETED_AT]
-        return await self._select_filled_columns(name, await self._select_manual_columns(name, others))
+        return await self._select_filled_columns(name, await self._select_manual_columns(name, others), among)
 
     async def _select_manual_columns(self, name: str, columns: Sequence[str]) -> list[str]:
         """Return the columns that the database does not fill by itself."""
@@ -166,9 +201,11 @@ class TableOwnership(SinkPart):
         computed = rules.generated | rules.defaulted
         return [column for column in columns if column not in computed and column.lower() not in rules.assigned]
 
-    async def _select_filled_columns(self, name: str, columns: Sequence[str]) -> list[str]:
+    async def _select_filled_columns(
+        self, name: str, columns: Sequence[str], among: SqlCondition | None = None
+    ) -> list[str]:
         """Return the columns that have values. A scope sees its own rows."""
-        where = self.schemas.own_rows
+        where = among or self.schemas.own_rows
         rows = f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {where.text}"
         return [
             column
@@ -259,7 +296,7 @@ class TableOwnership(SinkPart):
 
     async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
         """Store that the task is about to give these columns their types."""
-        created = self.get_claimed_columns(name, TableClaim.CREATED)
+        created = self._merge_claims(name, TableClaim.CREATED)
         existing = await self.schemas.describe_columns(name)
         changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
@@ -278,9 +315,13 @@ class TableOwnership(SinkPart):
         if table is not None and table is not self._seen.get(name):
             await self.refresh_claims(name)
             self._seen[name] = table
-        created, declared = (
-            self.get_claimed_columns(name, claim) for claim in (TableClaim.CREATED, TableClaim.DECLARED)
-        )
+            if self._select_fixed_columns(name, table):
+                await self._refresh_other_claims(name)
+        return self._select_fixed_columns(name, table)
+
+    def _select_fixed_columns(self, name: str, table: TableSchema | None) -> set[str]:
+        created = self._merge_claims(name, TableClaim.CREATED)
+        declared = self._merge_claims(name, TableClaim.DECLARED)
         typed_columns = {claim.split()[0] for claim in declared}
 
         def has_own_type(column: Column) -> bool:
@@ -293,7 +334,8 @@ class TableOwnership(SinkPart):
     async def is_own_table(self, name: str) -> bool:
         """Tell whether the task has created the table. The user can only have added columns after the first one."""
         first = next(iter(await self.schemas.describe_columns(name)), None)
-        return first is not None and first not in await self.find_fixed_columns(name)
+        fixed = await self.find_fixed_columns(name)
+        return first in self.get_claimed_columns(name, TableClaim.CREATED) - fixed
 
 
 def _has_narrow_type(column: Column) -> bool:

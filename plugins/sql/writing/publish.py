@@ -121,6 +121,9 @@ class SqlPublisher(SinkPart):
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
             keys = dict.fromkeys(names, run.key)
             return await self.transfer.plan_replacements(sorted(names - swapped), shards, first=first, keys=keys)
+        if field := self.schemas.context.options.replace_by:
+            has_rows = await self.state.select_rows(POSITIONS, "1", " AND records > 0", run=run.run, published=MOVING)
+            return await self.transfer.plan_partitions(shards, field) if has_rows else []
         return await self.transfer.plan_appends(shards)
 
     async def _sweep_missing_rows(self) -> None:

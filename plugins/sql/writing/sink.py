@@ -53,6 +53,7 @@ from collect_node.plugin.runs import (
 from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
     OnDeleteOption,
+    ReplaceBy,
     check_type_names,
     choose_on_delete,
     find_ignored_deletes,
@@ -106,7 +107,7 @@ from plugins.sql.writing.state import (
 from plugins.sql.writing.table_states import COMPACT_TASKS, StoredTargets, expand_state, is_compact
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite
+from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
@@ -146,6 +147,7 @@ class SqlSinkOptions(SqlTableOptions):
     ] = {}
 
     on_delete: OnDeleteOption = None
+    replace_by: ReplaceBy = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -179,7 +181,7 @@ class SqlSink(
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}
-    defining_options = frozenset({"table", "schema", "types", "on_delete", "url", "path", "engine"})
+    defining_options = frozenset({"table", "schema", "types", "on_delete", "replace_by", "url", "path", "engine"})
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = keeps_bookmarks = separates_sites = True
     list_paths = staticmethod(list_database_files)
@@ -495,7 +497,10 @@ class SqlSink(
             )
 
     async def take_over(self, task: str) -> None:
-        async with (await self._ensure_connected(task)).transaction():
+        db = await self._ensure_connected(task)
+        for table in await list_other_key_tables(self._ownership, self.options.table):
+            await self._schemas.drop_table(table)
+        async with db.transaction():
             await self._state.remove_other_writers()
             await self._ownership.take_over_table(self.options.table)
 
@@ -516,6 +521,9 @@ class SqlSink(
             await self._ensure_connected(task)
         else:
             await self._load_history(self._db)
+        others = {} if self._history.identity or self.context.scope else await self._state.list_other_writers()
+        if others and await self._schemas.describe_table(self.options.table):
+            return msgspec.structs.replace(self._history, others=others)
         return self._history
 
     async def write_identity(self, task: str, identity: str) -> None:
@@ -633,9 +641,12 @@ class SqlSink(
         db = await self._ensure_connected(self._context.task)
         self._writer.forget_changed_values()
         writes: dict[str, list[TableWrite]] = {}  # a history has no foreign keys, so each table is written by itself
+        overwritten = []
         for name, pending in self._pending.items():
             with self._names.blame(name):
-                prepared = await self._writer.prepare_writes(name, pending, columnar=not search)
+                key_tables = await list_other_key_tables(self._ownership, name) if context.mode == "upsert" else []
+                prepared = await self._writer.prepare_writes(name, pending, columnar=not (search or key_tables))
+                overwritten += [(table, write) for table in key_tables for write in prepared]
                 if self._expects_new_keys:
                     prepared = await self._writer.expect_new_keys(name, prepared)
             writes.setdefault(name if context.changes else "", []).extend(prepared)
@@ -651,6 +662,8 @@ class SqlSink(
                     refusals = await self._writer.write(part, search=search)
                 if refusals:
                     raise _RolledBack(refusals)
+            for table, write in overwritten:
+                await self._writer.mark_overwritten_keys(table, write)
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 

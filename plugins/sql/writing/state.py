@@ -30,7 +30,7 @@ from collect_node.plugin.runs import (
     require_current_run,
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
 from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row
 from plugins.sql.state_place import StatePlace
 
@@ -138,15 +138,15 @@ class StateTables:
         statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
         return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None
 
-    async def claim_table(self, name: str) -> None:
-        """Raise Permanent if another task fills the table. Without a key, their rows could not be told apart."""
-        task = self._scope["task"]
-        if other := await self.find_other_writer(name):
-            raise Permanent(
-                f"table {name!r} of {self._db.label} belongs to task {other}, so task {task} cannot write there; "
-                "choose another table, or use mode upsert with a key",
-                code="table-taken",
-            )
+    async def list_other_writers(self) -> dict[str, str]:
+        """Return `SinkHistory.others`."""
+        statement = (
+            f"SELECT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
+            f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
+            f"AND known.target = filled.target WHERE filled.task <> {PLACEHOLDER} AND name = {PLACEHOLDER} "
+            f"AND run <> '' LIMIT {MAX_LISTED_WRITERS}"
+        )
+        return {task: identity or "" for task, identity in await self._db.fetch_rows(statement, *self._scope.values())}
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""

@@ -11,7 +11,7 @@ the old table would make all others wait. In each of these cases `plugins.sql.wr
 
 from collections.abc import Sequence
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, Retryable
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.state import SHARD_COLUMN
 
@@ -70,6 +70,8 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
     refusal = await add_primary_key(ownership, staging, key)
     if not await db.editor.swap_tables(schemas.schema, name, staging, dropped_column=SHARD_COLUMN):
         return False
+    if await ownership.state.find_other_writer(name):
+        raise Retryable(f"another task has just begun to fill the table {name}", code="conflict")
     for table in (name, staging):
         schemas.forget_table(table)
     await report_missing_key(ownership, name, key, refusal)

@@ -12,6 +12,7 @@ from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
     build_foreign_rows_error,
+    explain_kept_rows,
     explain_missed_deletes,
 )
 from plugins.sql.database import (
@@ -32,7 +33,7 @@ from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
-from plugins.sql.writing.writer import RUN_COLUMN, build_soft_delete, name_key_table
+from plugins.sql.writing.writer import OVERWRITTEN, RUN_COLUMN, build_soft_delete, name_key_table
 
 
 class RowTransfer:
@@ -80,6 +81,9 @@ class RowTransfer:
         swapped = set()
         for name, key in self._keys.items() if self._db.swaps_tables else ():
             may_swap = whole and (replaces or await self._schemas.describe_table(name) is None)
+            if await self._ownership.lock_writers(name):  # one of them may have created the table just now
+                self._schemas.forget_table(name)
+                may_swap = False
             if may_swap and await swap.try_swap(self._ownership, name, self._staged[name][0], key):
                 swapped.add(name)
                 del self._staged[name]
@@ -127,10 +131,22 @@ class RowTransfer:
                 # A column of integers that gets fractions becomes a float, or text if no number can hold both.
                 is_mixed = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
                 is_wider = is_mixed or types.widen_type(old.value_type, column.type) == column.type
+                if not is_wider and await self._would_change_values(name, column, old.field):
+                    problem = f"another task has made the column {old.name} of table {name} {old.value_type}"
+                    raise Permanent(f"{problem}, which cannot hold {column.type}; run again", code="schema-changed")
                 nullable = old.nullable or (column.nullable and field not in await self._list_key_fields(name))
                 new = replace(column if is_wider else old.field, name=old.name, nullable=nullable)
                 changes += [new] if (new.native, new.nullable) != (old.native, old.nullable) else []
         return changes
+
+    async def _would_change_values(self, name: str, staged: Field, stored: Field) -> bool:
+        """Check for a column that another task has created or widened since these rows were staged."""
+        holds = types.widen_type(stored.type, staged.type) == stored.type
+        if holds or not await self._ownership.state.find_other_writer(name):
+            return False
+        if staged.type.kind in types.INTEGER_RANGES and stored.type in (types.FLOAT64, types.TEXT):
+            return await self._schemas.would_round_integers(self._staged[name][0], stored)
+        return True
 
     async def _list_key_fields(self, name: str) -> list[str]:
         table = await self._schemas.describe_table(name)
@@ -213,6 +229,38 @@ class RowTransfer:
         """Plan to add the staged rows of shards. `shards`: a query for their names. `keys`: of tables to upsert."""
         return [await self._plan_move(name, shards, keys.get(name, ())) for name in self._staged]
 
+    async def plan_partitions(self, shards: SqlCondition, field: str) -> list[TableMove]:
+        """Plan to replace the rows that have one of the staged values of a field, which may be NULL."""
+        moves = await self.plan_appends(shards)
+        for move in moves:
+            await self._ownership.lock_writers(move.name)  # or two tasks would each miss the rows of the other
+            move.replaces = True
+            move.partitions = await self._match_partitions(move, field)
+            move.has_other_columns = await self._has_other_columns(move.name)
+            move.filled_columns = await self._ownership.list_filled_columns(move.name, move.partitions)
+            rows = f"FROM {self._schemas.quote_table(move.name)} WHERE {move.partitions.text}"
+            [[count]] = await self._db.fetch_rows(f"SELECT COUNT(*) {rows}", *move.partitions.values)
+            await self._ownership.state.record_deletions(move.name, int(count))
+        return moves
+
+    async def _match_partitions(self, move: TableMove, field: str) -> SqlCondition:
+        db = self._db
+        column = (await self._schemas.describe_columns(move.name)).get(db.fold_case(field))
+        if column is None or column.name not in move.columns:
+            problem = f"replace_by names {field!r}, but the run has no values for such a column of table {move.name!r}"
+            raise Permanent(f"{problem}; choose one of {', '.join(move.columns)}", code="field")
+        staged = f"staged.{move.columns[column.name].quoted}"
+        pairs = [(column.quoted, staged)]
+        if column.kind == "text":  # a collation may ignore case
+            pairs.append((db.exact_text.format(column.quoted), db.exact_text.format(staged)))
+        rows = move.staged
+        same = join_and(
+            [SqlCondition(f"{old} IN (SELECT DISTINCT {new} {rows.text})", rows.values) for old, new in pairs]
+        )
+        if await db.fetch_rows(f"SELECT 1 {rows.text} AND {staged} IS NULL LIMIT 1", *rows.values):
+            return SqlCondition(f"({same.text} OR {column.quoted} IS NULL)", same.values)
+        return same
+
     async def plan_replacements(
         self, names: Sequence[str], shards: SqlCondition, *, first: bool, keys: Mapping[str, Sequence[str]]
     ) -> list[TableMove]:
@@ -226,7 +274,8 @@ class RowTransfer:
             if (key := keys.get(name)) and await self._ownership.is_table_shared(name):
                 moves.append(await self._plan_move(name, shards, key))
                 continue
-            if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
+            is_new = first or not self._ownership.has_claim(name, TableClaim.PUBLISHED)
+            if is_new or (not self._schemas.scope and await self._ownership.state.find_other_writer(name)):
                 with self._names.blame(name):
                     await self._check_table_empty(name)
             move = await self._plan_move(name, shards, ())
@@ -286,6 +335,10 @@ class RowTransfer:
             key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
             old = join_and([own, SqlCondition(f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}", (run.run,))])
+            overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
+            if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
+                self._schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+                await self._db.execute(f"DELETE {overwritten}")
             unseen = SqlCondition(f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old.text})", old.values)
             where = join_and([own, unseen])
             if on_delete == "delete":

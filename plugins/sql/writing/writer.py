@@ -1,7 +1,8 @@
 """Makes the records of a shard fit the tables, and writes them there.
 
 An upsert that deletes or marks vanished rows also notes which run wrote each key last, in a table of its
-own. So the publish of a full run finds the rows that the run did not see, and leaves rows from elsewhere alone.
+own. So the publish of a full run finds the rows that the run did not see, and leaves rows from elsewhere alone. Another
+task that overwrites such a row marks its key there, so that the row stays.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -37,6 +38,7 @@ from collect_node.plugin.remedies import Phrase, Remedy
 from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
+    build_taken_error,
     explain_kept_rows,
 )
 from collect_node.plugin.types import NULL, TEXT, Type
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
 
 RUN_COLUMN = "_collect_run"
 """The column of the table of keys that names the run."""
+OVERWRITTEN = "(overwritten)"
+"""Its value for a key that another task has written since."""
 MAX_REFUSALS = 1000
 """Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
 ROWS_PER_STATEMENT = 500
@@ -226,9 +230,13 @@ class ShardWriter(SinkPart):
             if needs_rollback and (reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name)):
                 risk = "leave a transaction half applied" if self._key else "store records twice"
                 self.schemas.context.warn(f"a crash can {risk}: {reason}")
+            may_join = self.context.mode == "append" and not (self.context.changes or self.table_per_stream)
+            is_exclusive = not (may_join or self._key or self.schemas.scope)
             async with self.db.transaction():
-                if not (self._key or self.schemas.scope):
-                    await self.state.claim_table(name)
+                if is_exclusive and (other := await self.state.find_other_writer(name)):
+                    raise build_taken_error(f"table {name!r} of {self.db.label}", other, task)
+                if self._key and self.on_delete != "keep" and not (self.context.changes or self.schemas.scope):
+                    await self.ownership.add_claim(name, TableClaim.TRACKS)
                 await self.ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
                 await self.state.upsert_row(TABLES, row, "run", "name")
@@ -298,7 +306,10 @@ class ShardWriter(SinkPart):
             return await self._prepare_rows(name, batch, columnar=columnar)
         earlier, deleted, current = _sort_changes(batch.records, self._key)
         writes = [] if self.on_delete == "delete" else await self._prepare_rows(name, replace(batch, records=earlier))
-        if deleted:
+        deletes = deleted and self.on_delete != "keep" and not (self.staged or self.schemas.scope)
+        if deletes and await self.state.find_other_writer(name):
+            self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+        elif deleted:
             writes += await self._prepare_deletions(name, replace(batch, records=deleted))
         return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
 
@@ -348,6 +359,23 @@ class ShardWriter(SinkPart):
             if len(refusals) == len(before):
                 break
         return refusals
+
+    async def mark_overwritten_keys(self, key_table: str, write: TableWrite) -> None:
+        """Tell another task that it has not written these rows last. If its key is unknown, that holds for all."""
+        db = self.db
+        columns = dict(await self.schemas.describe_columns(key_table))
+        if not columns.pop(RUN_COLUMN, None):
+            return
+        quoted = self.schemas.quote_table(key_table)
+        update = f"UPDATE {quoted} SET {db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
+        if columns.keys() != {*map(db.fold_case, self._key)}:
+            await db.execute(update)
+            return
+        key = await self._find_columns(self._destinations[write.name].table, self._key)
+        rows = [*zip(*(self._encode_column(column, write.values[field]) for field, column in key.items()), strict=True)]
+        for start in range(0, len(rows), ROWS_PER_STATEMENT):
+            where = db.writer.match_encoded_keys([*key.values()], rows[start : start + ROWS_PER_STATEMENT])
+            await db.execute(f"{update} WHERE {where.text}", *where.values)
 
     async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
         """Raise Retryable if the values were converted for other types than the columns have now."""
@@ -547,7 +575,7 @@ class ShardWriter(SinkPart):
             table,
             destination.table,
             columns=final - (self._find_unwritten_columns(table, staging) & rules.defaulted - rules.generated),
-            appends=not self.replaces,
+            appends=not (self.replaces or self.schemas.context.options.replace_by),
             is_filled=self._may_receive_rows,
         )
         if destination.check is not None:
@@ -730,6 +758,12 @@ def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = (
     """Return the name of the table that records which run wrote each key last. Scopes with the same `key` share it."""
     name = _name_internal_table(ownership.owner, table, *(key if ownership.schemas.scope else ()))
     return ownership.schemas.name_sibling(table, name)
+
+
+async def list_other_key_tables(ownership: TableOwnership, table: str) -> list[str]:
+    """Return what `name_key_table` does for the other tasks. These tables may be missing."""
+    tasks = await ownership.list_deleting_tasks(table)
+    return [ownership.schemas.name_sibling(table, _name_internal_table(task, table)) for task in tasks]
 
 
 def name_staging_table(schemas: SchemaManager, task: str, run: str, table: str) -> str:

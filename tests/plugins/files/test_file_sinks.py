@@ -143,10 +143,10 @@ async def test_the_manifest_is_the_same_whoever_writes_it(tmp_path: Path) -> Non
     assert path.read_bytes() == before
 
 
-async def test_another_task_is_refused(tmp_path: Path) -> None:
+async def test_another_task_cannot_replace(tmp_path: Path) -> None:
     await write_run(tmp_path, R1, ROWS)
     with pytest.raises(Permanent, match="task t, so task other cannot write there; choose another path"):
-        await open_sink(tmp_path, R1, task="other")
+        await open_sink(tmp_path, R1, task="other", mode="replace")
     assert count_records(read_published_jsonl(tmp_path / "out")) == count_records(ROWS)
 
 

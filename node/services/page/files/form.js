@@ -26,6 +26,7 @@ const LABELS = {
   on_delete: 'Deleted rows',
   params: 'Query parameters',
   quotechar: 'Quote character',
+  replace_by: 'Replace by column',
   sink: 'Destination',
   tls: 'Encryption (TLS)',
 };

@@ -1,0 +1,21 @@
+"""Keeps `replace_by` from replacing a partition by a part of its rows."""
+
+from collect_node.plugin import Permanent
+from collect_node.plurals import format_count
+from node.execution.checks.subjects import FinishedRun
+
+
+async def refuse_partial_partitions(run: FinishedRun) -> None:
+    job = run.plugins.facts.job
+    if job.letters:
+        problem = "a replay has only the dead letters"
+    elif run.counts.dead:
+        problem = f"the run has rejected {format_count(run.counts.dead, 'row')}"
+    elif not job.complete:
+        problem = "a part of the source could not be read"
+    else:
+        return
+    if any(table.get("replace_by") for table in run.plugins.facts.spec.sink):
+        raise Permanent(
+            f"{problem}, so no partition was replaced; correct the input, and run it again", code="partition"
+        )
