@@ -240,6 +240,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
             holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
         explain_unmasking: Says how these renames of a table may let hidden values pass under a name that the task has
             admitted; "" if they cannot.
+        list_names: Returns the tables and columns that the task has admitted, if its checkpoints must keep them.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
         needs_old_rows: The task has a transform or a key of its own, or it `publishes`. Records should have `OLD_ROW`.
@@ -261,6 +262,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
     admit_table: Callable[..., bool] = lambda _, **__: True
     explain_unmasking: Callable[[str, Renames], str] = lambda *_: ""
+    list_names: Callable[[], Any] = lambda: None
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
     needs_old_rows: bool = False
@@ -425,6 +427,7 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
         warnings: Those of `ChangePreview`, in the attempt that has begun to follow the log.
         sequence: The last `_sequence` of a history.
         synced_at: The checkpoint has every transaction that was visible in the source at this time.
+        names: What `ChangeContext.list_names` has returned.
 
     """
 
@@ -439,3 +442,4 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
     warnings: list[str] = []
     sequence: int = 0
     synced_at: float = 0
+    names: Any = None

@@ -104,16 +104,18 @@ def build_command_fact(
     key: str,
     now_ms: int,
     by: str = "",
+    after: int = 0,
 ) -> FactWrite:
     """Build the fact for a command about existing tasks. Its revision is one above all known ones about these tasks.
 
     `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
+    `after`: a revision that is known from elsewhere.
     """
     tasks = ledger.batches[batch].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
     if isinstance(command, Edit) and len(indices) == 1:
         command = _attach_base(ledger, batch, indices[0], command)
-    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
+    fact = encode_command(command, revision=1 + max([after, *known]), at_ms=now_ms, indices=indices, by=by)
     return (batch, model.make_fact_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
 
 

@@ -849,6 +849,7 @@ class LogFollower:
         if self._task.counter is not None:
             self._task.counter.update_counts(position.tables)
         is_current = self._log_end is None and time.monotonic() - self._changed_at >= POLL_SECONDS
+        position.names = self._task.list_names()
         position.step = position.step + 1
         position.at = round(now, 3)
         position.lag = 0 if is_current else round(max(0, now - (self._behind_since or now)), 3)

@@ -281,7 +281,9 @@ class Copier:
         """Inspect the streams together with their bookmarks, and let the runs leave new ones."""
         job = self._job
         keeps = not (job.spool or job.is_embedded)
-        call = msgspec.structs.replace(call, bookmarks=keeps, is_named=job.is_named, is_piped=job.is_piped)
+        call = msgspec.structs.replace(
+            call, bookmarks=keeps, request=self._node.request, is_named=job.is_named, is_piped=job.is_piped
+        )
         self._streams = await self._inspect_task(call)
         self._node.keep_bookmarks(self._streams)
 

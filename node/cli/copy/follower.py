@@ -1,4 +1,8 @@
-"""`collect copy --follow`: runs a source that `captures_changes` until a signal ends it."""
+"""`collect copy --follow`: runs a source that `captures_changes` until a signal ends it.
+
+If its state folder is missing or out of date, the command becomes the task that its sink names, and resumes the same
+run. So it has the same replication slot, and of two calls that overlap only one can commit each change.
+"""
 
 import asyncio
 import dataclasses
@@ -24,10 +28,15 @@ from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
+from node.execution.jobs.saved_logs import SavedLog
+from node.services.tasks.restoring import summarize_log
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
 from plugins.options.decoding import find_nearest_name
+from state import merge
+from state.commands import AbandonRun, Command, ReplaceSpec, StartRun
+from state.facts import FIRST_RUN, RunSummary
 
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""
@@ -230,11 +239,69 @@ class Follower(Copier):
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
+        is_restored = await self._restore_state()
         await super()._prepare_run()
+        self.result.resumed &= not is_restored
         self._continues = self._loaded_mark.exists()
         if not self._job.is_embedded:
             for warning in self.result.warnings:
                 print_event(f"warning: {format_message(warning)}")
+
+    @property
+    def _saved_log(self) -> SavedLog | None:
+        return self._streams[0].sinks[0].log
+
+    async def _restore_state(self) -> bool:
+        """Replace a state folder that disagrees with the sink. Returns whether the sink's position is continued."""
+        if (saved := self._saved_log) is None or self._has_temporary_slot:
+            return False
+        if not (is_current := self._is_state_current(saved)):
+            await self._discard_state()
+        self._node.saved_log = saved
+        if is_current or not (saved.position and saved.can_continue and self._has_copies(saved.position)):
+            return False
+        self._refuse_unknown_columns()
+        identity = saved.identity
+        await self._node.submit_task()
+        commands: list[Command] = [ReplaceSpec(self._job.task.data, generation=identity.generation)]
+        if (run := self._name_run("run") if identity.run == saved.published else identity.run) != FIRST_RUN:
+            commands += [AbandonRun(FIRST_RUN), StartRun(run, refreshes=identity.generation or None)]
+        await self._node.write_commands(commands, summarize_log(saved))
+        for sink in self._list_sinks():
+            sink.has_cursor = True
+        if not any(table.load and not table.reason for table in saved.position.tables.values()):
+            self._loaded_mark.touch()
+        return True
+
+    def _is_state_current(self, saved: SavedLog) -> bool:
+        """Check whether the folder has the run that the sink has seen last, or has started over since."""
+        reader = self._node.find_task()
+        if reader is None or not (reader.facts.runs and self._is_own(self._streams[0].sinks[0])):
+            return False
+        if reader.effective.generation != saved.identity.generation:
+            return reader.effective.generation > saved.identity.generation
+        facts = {name: merge.pick_run_fact(run.facts) for name, run in reader.facts.runs.items()}
+        runs = [(fact and fact.origin) or name for name, fact in sorted(facts.items())]
+        return saved.identity.run in (runs[-1:] if saved.can_continue else runs)
+
+    def _has_copies(self, position: ChangePosition) -> bool:
+        """False if the position is that of other tables, or if their mirror was dropped or emptied."""
+        spec = self._job.task.spec
+        names = {stream.name for stream in self._streams}
+        tables = [table for name, table in position.tables.items() if names & {"", name}]
+        if spec.expect.consumed or spec.source.get("initial_snapshot") is False:
+            return bool(tables)
+        is_empty = all(sink.upserts and not sink.content.has_records for sink in self._list_sinks())
+        return bool(tables) and not (is_empty and any(table.live and table.records for table in tables))
+
+    def _refuse_unknown_columns(self) -> None:
+        if not (self._saved_log and self._saved_log.names):
+            super()._refuse_unknown_columns()
+
+    async def _submit_task(self, restored: RunSummary | None = None, *commands: Command) -> None:
+        """A copy that starts over still holds back what is new."""
+        names = self._saved_log and self._saved_log.names
+        await super()._submit_task(RunSummary(names=names) if names else restored, *commands)
 
     async def _start_over(self) -> None:
         if self._options.streams:

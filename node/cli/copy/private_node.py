@@ -32,6 +32,7 @@ from node.execution.host.roots import build_roots
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
+from node.execution.jobs.saved_logs import SavedLog
 from node.execution.jobs.small_streams import GROUP_EVENT
 from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
@@ -124,6 +125,8 @@ class PrivateNode(LocalNode):
         self._key = key
         self.request = hash_request(PRIVATE_MESH_ID, key)
         self.changed = asyncio.Event()
+        self.saved_log: SavedLog | None = None
+        """The task takes the place of the one that has left this. So it gets the same replication slot."""
 
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
         self._data = DataDirectory(self.config.node.data_dir)
@@ -218,7 +221,9 @@ class PrivateNode(LocalNode):
                 await check(task.tenant, [task.data])
         self.health.require_disk_room()
         roots = TaskRoots(self.core, self._registry, self.health).find_used_roots([task])
-        await self._write_submit(self._submission, roots, self._store.read_creation_time(task.tenant))
+        saved = self.saved_log
+        created_ms = saved.identity.created_ms if saved else self._store.read_creation_time(task.tenant)
+        await self._write_submit(self._submission, roots, created_ms)
 
     async def add_checkpoint_key(self) -> bool:
         """Give a key to a task of version 3.0.0. Its Idempotency-Key follows from the command, so it is no secret.
@@ -239,7 +244,8 @@ class PrivateNode(LocalNode):
             writer=self.core.writer,
             roots=roots,
             slots=self.core.config.slots,
-            checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch),
+            checkpoint_key=(self.saved_log and self.saved_log.key)
+            or self._ring.current.derive_checkpoint_key(submission.batch),
         )
         facts = user_facts.build_submit_facts(
             submission, origin, tenant=self._task.tenant, key=self._key, now_ms=created_ms
@@ -251,7 +257,9 @@ class PrivateNode(LocalNode):
         task = self.open_task().id
         self.health.require_disk_room()
         self.driver.compactor.restore_batch(task.slot, task.batch)
-        facts = self._store.build_facts(task, list(commands), uuid.uuid4().hex)
+        facts = self._store.build_facts(
+            task, list(commands), uuid.uuid4().hex, after=self.saved_log.revision if self.saved_log else 0
+        )
         facts += build_summary_writes(self.open_task(), restored) if restored else []
         await self._store.write_facts(task.slot, facts, durability=1)
 

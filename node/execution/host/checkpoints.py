@@ -5,6 +5,8 @@ source knows what they mean, so each is encrypted as a whole. Sinks compare posi
 cipher is deterministic: AES-SIV (RFC 5297).
 
 Invariant: sources and the mesh see only plain positions, and the sinks of such a task get only encrypted ones.
+The exception is a position in the log of an SQL database while no table is loading or has failed. It holds no value of
+a row, and a command without state has to read it.
 """
 
 import base64
@@ -35,14 +37,16 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
     """Encrypts and decrypts the checkpoints of a task that masks values.
 
     `key`: see `Job.checkpoint_key`. Without `encrypts` it only decrypts, as after a mask was removed.
+    `spares_log`: the exception in the docstring of the module applies.
     """
 
     key: str = ""
     encrypts: bool = False
+    spares_log: bool = False
     refresh: Rerun = Rerun()
 
     def encrypt(self, position: Position) -> Position:
-        if position is None or not self.encrypts:
+        if position is None or not self.encrypts or (self.spares_log and _is_bare_log_position(position)):
             return position
         data = encode_position(position).encode()
         encrypted = self._build_aead().encrypt(data + b" " * (-len(data) % _PADDING), None)
@@ -84,6 +88,12 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
         return AESSIV(hashlib.blake2b(self.key.encode(), person=b"checkpoints").digest())
+
+
+def _is_bare_log_position(position: Position) -> bool:
+    if not (isinstance(position, dict) and "log" in position):
+        return False
+    return not any(table.get("ranges") or table.get("code") for table in position.get("tables", {}).values())
 
 
 NO_CIPHER = CheckpointCipher()

@@ -388,6 +388,7 @@ class JobPlugins:
             changes,
             admit_table=self.binder.admit_table,
             explain_unmasking=self.binder.explain_unmasking,
+            list_names=self.binder.list_saved_names,
             is_reload=self.buffer_facts.is_reload,
             earlier_tables=msgspec.convert(earlier or {}, dict[str, TableState]),
         )

@@ -27,6 +27,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
+from node.execution.jobs.saved_logs import SavedLog, read_saved_log
 from node.execution.jobs.small_runs import find_group_sink
 from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
 from node.execution.pipeline.bookmarks import SavedState, read_saved_state
@@ -55,6 +56,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
     `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
+    `log`: for a change stream, with `InspectJob.bookmarks`. Only the first stream has it.
     """
 
     table: dict[str, object]
@@ -68,6 +70,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     has_other_filter: bool = False
     has_other_transforms: bool = False
     has_cursor: bool = False
+    log: SavedLog | None = None
 
     @property
     def generation(self) -> int:
@@ -136,6 +139,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
         has_begun: The task has followed its log before, so a table that cannot be followed is no error.
         bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
+        request: See `read_saved_log`.
 
     """
 
@@ -152,6 +156,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     bookmarks: bool = False
     is_named: bool = False
     is_piped: bool = False
+    request: str = ""
 
 
 class TaskInspector:
@@ -256,11 +261,16 @@ class TaskInspector:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
         plugins = self._plugins
         changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
-        changes = replace(changes, refuses_tables=not self._call.has_begun)
+        shared = await self._inspect_sink(plugins, 0)
+        if self._call.bookmarks:
+            shared.log = await read_saved_log(plugins, shared.content.history, self._call.request)
+        changes = replace(
+            changes, refuses_tables=not (self._call.has_begun or (shared.log and shared.log.can_continue))
+        )
+        self.step = f"source {plugins.facts.source}"
         async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
-        shared = await self._inspect_sink(plugins, 0)
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
         streams = []
         table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
@@ -276,6 +286,7 @@ class TaskInspector:
                 history = own.content.history if is_folder else shared.content.history
                 sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
                 sink.is_edited |= name in grown
+                sink.log = None if streams else shared.log
                 streams.append(InspectedStream(name=name, sinks=[sink]))
         if self._faults and not streams:
             raise self._faults[0]

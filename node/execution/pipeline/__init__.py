@@ -8,6 +8,7 @@
     sinks              writes to the sinks of a shard and tracks the position of each
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     bookmarks          the state that a command leaves in its sink for its next call
+    log_identity       what a command that follows a log leaves there instead
     versions           leaves out the records that are older than the row with their key
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop

@@ -87,7 +87,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
     )
     if job.mode != "full":
         state = replace(state, cursor=draft.cursor if end is None else _find_cursor(job, end), notes=draft.notes)
-        if (cipher := _create_cipher(plugins)).encrypts:
+        if (cipher := create_mask_cipher(plugins)).encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
             state = state.drop_cursor()
@@ -118,14 +118,14 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
     with contextlib.suppress(msgspec.DecodeError, CollectError):
         state = msgspec.json.decode(bookmark.state, type=SavedState)
         if state.sealed:
-            cursor, notes = _create_cipher(plugins).decrypt(state.sealed)
+            cursor, notes = create_mask_cipher(plugins).decrypt(state.sealed)
             state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
     if state.settings and state.rules != _hash_rules(plugins.facts):
         state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
 
 
-def _create_cipher(plugins: JobPlugins) -> CheckpointCipher:
+def create_mask_cipher(plugins: JobPlugins) -> CheckpointCipher:
     secrets = list_mask_secrets(list_all_transforms(plugins.facts.task_spec))
     key = "\0".join(sorted(map(plugins.credentials.read_first_secret, secrets)))
     return CheckpointCipher(key=key, encrypts=bool(key))

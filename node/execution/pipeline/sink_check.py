@@ -37,6 +37,7 @@ from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import get_draft
+from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.mask_keys import (
     KeyBinding,
     bind_run_keys,
@@ -70,7 +71,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
-    `is_command`: it is `collect copy`. Version 3.0.0 does not say so.
+    `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
     """
 
     created_ms: Millis
@@ -88,6 +89,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_exclusive: bool = False
     state_format: int = 0
     is_command: bool = False
+    log: LogIdentity | None = None
 
     @property
     def needs_own_table(self) -> bool:
@@ -553,6 +555,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         tenant=facts.spec.tenant,
         is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
+        log=build_log_identity(plugins) if job.fingerprints and facts.follows_log else None,
         is_command=job.fingerprints or bool(job.bookmarks),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)

@@ -7,12 +7,14 @@ code must know where it came from. `collect copy` does that whenever its state f
 import functools
 from collections.abc import Sequence
 
+import msgspec
 from msgspec.structs import astuple, replace
 
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite
 from node.execution.host.binding import ONLY_STREAM
 from node.execution.jobs.inspection import InspectedStream
+from node.execution.jobs.saved_logs import SavedLog
 from node.execution.pipeline.bookmarks import SavedState
 from state.facts import (
     BoundNames,
@@ -42,6 +44,13 @@ def summarize_streams(streams: Sequence[InspectedStream]) -> RunSummary:
         if stream.plan:
             states.append(_build_stream_state(stream, saved))
     return RunSummary(collected=[carried], streams=states, names=names or None)
+
+
+def summarize_log(saved: SavedLog) -> RunSummary:
+    """Summarize the state of a change stream, like `summarize_streams`."""
+    position = msgspec.to_builtins(saved.position)
+    carried = CarriedState(saved.published, saved.identity.generation, 0, position, published=saved.published)
+    return RunSummary(collected=[carried], names=saved.names)
 
 
 def _build_stream_state(stream: InspectedStream, saved: SavedState) -> StreamState:

@@ -77,13 +77,20 @@ class TaskStore:
             )
             await self.write_facts(slot, [fact])
 
-    def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactWrite]:
-        """Build the facts for the commands of one request. `key`: its Idempotency-Key."""
+    def build_facts(self, task: TaskId, commands: list[Command], key: str, *, after: int = 0) -> list[FactWrite]:
+        """Build the facts for the commands of one request. `key`: its Idempotency-Key. `after`: an earlier revision."""
         ledger = self.core.replicator.ensure_ledger(task.slot)
         writer = self.core.writer
         return [
             user_facts.build_command_fact(
-                ledger, task.batch, [task.group_index], command, writer=writer, key=key, now_ms=read_wall_ms()
+                ledger,
+                task.batch,
+                [task.group_index],
+                command,
+                writer=writer,
+                key=key,
+                now_ms=read_wall_ms(),
+                after=after,
             )
             for command in commands
         ]

@@ -1,0 +1,65 @@
+"""Describes a change stream of `collect copy` in its sink, so that another host can continue it.
+
+Its run may never be published, so it leaves no bookmark. Its checkpoints have the position and the accepted names, and
+the identity in the sink says which run has written them, and with which options.
+"""
+
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin.base import Plugin
+from collect_node.schema.spec import PluginTable
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import create_mask_cipher, hash_parts
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.effective import drop_operational_options
+from node.spec.streams import hash_stream_rules
+
+_IGNORED_OPTIONS = (*CONNECTION_KEYS, "url", "path", "tables", "exclude", "temporary_slot")
+
+
+class LogIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The part of a `TaskIdentity` that only a change stream has.
+
+    Attributes:
+        route: A digest of the source's address. With a replication slot also of the sink's server, because the clone
+            of a database must not consume the slot of its original.
+        options: A digest of the options that decide what a table holds. It ignores which tables are followed.
+        is_temporary: Its replication slot ends with the call.
+        key: `Job.checkpoint_key`, encrypted with the `mask_key`; None without one.
+
+    """
+
+    route: str
+    options: str
+    is_temporary: bool = False
+    key: Any = None
+
+
+def build_log_identity(plugins: JobPlugins) -> LogIdentity:
+    facts = plugins.facts
+    spec = facts.task_spec
+    registry = facts.registry
+    source, source_options = _split_options(plugins, facts.source_class, spec.source)
+    sink, sink_options = _split_options(plugins, registry.get_sink(spec.sink[0]["plugin"]), spec.sink[0])
+    steps = [drop_operational_options(registry.get_transform(step["plugin"]), step) for step in spec.transform]
+    rules = {name: digest for name in spec.streams if (digest := hash_stream_rules(spec, name, registry))}
+    cipher = create_mask_cipher(plugins)
+    has_slot = registry.format_release(spec.source | {"temporary_slot": False})
+    return LogIdentity(
+        route=hash_parts(source, sink if has_slot else None),
+        options=hash_parts(source_options, sink_options, steps, rules, spec.combine_streams),
+        is_temporary=bool(spec.source.get("temporary_slot")),
+        key=cipher.encrypt(facts.job.checkpoint_key) if cipher.encrypts else None,
+    )
+
+
+def _split_options(plugins: JobPlugins, plugin: type[Plugin], table: PluginTable) -> tuple[object, PluginTable]:
+    """Return the server or bucket of a source or sink, and its other defining options. A local folder may be moved."""
+    options = drop_operational_options(plugin, table)
+    connection = plugins.credentials.read_connection(table)
+    tunnel = (connection and connection.info.ssh) or ""
+    address = str(options.get("url") or options.get("path"))
+    place = (address if "://" in address else "", tunnel.rpartition("@")[2])
+    return place, {name: value for name, value in options.items() if name not in _IGNORED_OPTIONS}
