@@ -51,8 +51,8 @@ IN_DEFINITION = (
     "forgets after 30 days, and create one with another name"
 )
 IN_UNKNOWN_TABLES = (
-    "no run has finished planning, so the tables that it may have copied were not searched; let a run finish, and "
-    "repeat the command"
+    "the last run has not finished planning, so new tables that it may have copied were not searched; let a run "
+    "finish, and repeat the command"
 )
 IN_MIRROR = (
     "[stores.mongodb] has copies of the dead letters until it has caught up; `collect cluster verify --repair` "
@@ -85,13 +85,18 @@ def _list_destinations(call: EraseRecords, registry: Registry) -> Iterator[tuple
             yield index, table, None
 
 
-def _may_have_unknown_tables(task: LiveTask, registry: Registry) -> bool:
-    """The job that plans a run copies its small tables, but the mesh learns their names only when it has finished."""
+def _find_unrecorded_plan(task: LiveTask, registry: Registry) -> str:
+    """Return the last run that may have copied tables without the mesh knowing; "" if there is none.
+
+    The job that plans a run copies its small tables, but the mesh learns their names only when it has finished.
+    """
     spec = task.effective.spec
-    if not task.facts.runs or spec.combine_streams or spec.mode == "range" or collect_stream_states(task.facts):
-        return False
     source = registry.find_source(spec.source["plugin"])
-    return source is not None and has_several_streams(spec, source) and issubclass(source, ReadsSmallStreams)
+    copies_in_plan = source and has_several_streams(spec, source) and issubclass(source, ReadsSmallStreams)
+    if not copies_in_plan or spec.combine_streams or spec.mode == "range":
+        return ""
+    pruned = [summary.last for summary in task.facts.summaries if summary.states.keys() & {"cancelled", "failed"}]
+    return max([*pruned, *(name for name, run in task.facts.runs.items() if not (run.plans or run.ended))], default="")
 
 
 class SinkErasures:
@@ -109,16 +114,19 @@ class SinkErasures:
         node = core.me if core.me in candidates[0] else candidates[0][0]
         sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
         states = collect_stream_states(task.facts).values() if has_separate_streams(task.facts) else ()
+        unrecorded = _find_unrecorded_plan(task, self._host.registry) if erasure.values else ""
         streams = [
-            StreamPlan(state.plan.name, state.plan.label) for state in states if state.plan.name and state.plan.sinks
+            StreamPlan(state.plan.name, state.plan.label)
+            for state in states
+            if state.plan.name and (state.plan.sinks or (unrecorded and state.plan.status != "missing"))
         ]
-        is_incomplete = erasure.values and _may_have_unknown_tables(task, self._host.registry)
+        is_incomplete = unrecorded > max((state.run for state in states), default="")
         call = EraseRecords(task.tenant, task.effective.raw, erasure, streams, sink_nodes)
         try:
             count, problem = await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
-        return count, problem or (IN_UNKNOWN_TABLES if is_incomplete else None)
+        return count, "; ".join(filter(None, [problem, IN_UNKNOWN_TABLES * is_incomplete])) or None
 
     @handles
     async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:

@@ -4,10 +4,13 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from collect_node.client.client import AsyncClient
 from collect_node.client.errors import ProblemError
+from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, module_node, wait_for_task
+from tests.waiting import wait_until
 
 __all__ = ["module_node"]
 
@@ -64,7 +67,43 @@ async def test_an_erasure_reports_that_an_unfinished_plan_may_have_copied_tables
     task = await client.submit_task({"source": {"plugin": "sql", "path": "empty.db"}, "sink": sink})
     await wait_for_task(client, task.id)
     (report,) = await client.erase_records("id", ["1"], task=task.id, yes=True)
-    assert "no run has finished planning" in str(report.problem)
+    assert "has not finished planning" in str(report.problem)
+
+
+@pytest.mark.slow
+async def test_an_erasure_minds_the_new_table_of_a_cancelled_plan(
+    node: RunningNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = node.root / "growing.db"
+    copy = node.root / "grown.db"
+    for name in "abcde":
+        query_sqlite(source, f"CREATE TABLE {name} AS SELECT 2 AS id")
+    sink = {"plugin": "sql", "path": copy.name, "table": "{stream}"}
+    spec = {"name": "growing", "source": {"plugin": "sql", "path": source.name, "schema": "main"}, "sink": sink}
+    await client.wait(await client.submit(spec))
+    query_sqlite(source, "CREATE TABLE new AS SELECT 1 AS id")
+    handle = node.app.core.handle_runner_reports
+    held: list[Any] = []
+
+    def hold_plan(reports: list[Any], now: float, wall_ms: int) -> None:
+        held.extend(report for report in reports if getattr(report, "state", "") == "planned")
+        handle([replace(report, state="stopped") if report in held else report for report in reports], now, wall_ms)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.app.core, "handle_runner_reports", hold_plan)
+        await client.control_task("growing", "run")
+        await wait_until(lambda: held, "the plan has copied its tables")
+        await client.control_task("growing", "cancel")
+        await wait_for_task(client, "growing")
+    assert query_sqlite(copy, "SELECT id FROM new") == [(1,)]
+    (report,) = await client.erase_records("id", ["1"], task="growing", yes=True)
+    assert "has not finished planning" in str(report.problem)
+
+    await client.replace_task("growing", spec | {"streams": {"new": {"skip": True}}}, yes=True)
+    await client.run("growing")
+    (report,) = await client.erase_records("id", ["1"], task="growing", yes=True)
+    assert "planning" not in str(report.problem)
+    assert query_sqlite(copy, "SELECT id FROM new") == []
 
 
 @pytest.mark.parametrize(
