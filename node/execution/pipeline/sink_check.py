@@ -70,6 +70,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `row_filter`: see `hash_filter`; version 3.0.0 has stored none.
     `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
     `mask_keys`: the bindings that the task knows; see the module of that name.
+    `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
     """
@@ -80,6 +81,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     run: str = ""
     after: str = ""
     keeps_rows: bool = False
+    has_stale_rows: bool = False
     transforms: str = ""
     row_filter: str | None = None
     mask_keys: tuple[KeyBinding, ...] = ()
@@ -217,7 +219,9 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
         return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
-        return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}", cause=OTHER_WRITER)
+        undone = "perhaps a run was cancelled after it had copied this table with other settings; if not, "
+        reason = f"{_LATER_VERSION}; {undone if job.stream and job.stream.name else ''}{went_back}"
+        return ConflictReason("sink-ahead", reason, cause=OTHER_WRITER)
     if unknown and identity and _has_missed_edit(job, spec, past, identity):
         reason = f"it has rows with other transforms from run {history.run}, which ended before the mesh recorded them"
         return ConflictReason("sink-ahead", reason, "" if job.stream and job.stream.refreshes else "keep these rows")
@@ -328,6 +332,12 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
+    if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, sink, state):
+        identity = msgspec.structs.replace(identity, has_stale_rows=True)
+        plugins.notices.warn(
+            "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
+            f"has; to remove them, {facts.suggest_rerun(stream=facts.stream_name)} once more"
+        )
     if identity == state.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
@@ -338,6 +348,17 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
             f"sink {facts.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
+
+
+async def _has_stale_rows(facts: JobFacts, sink: Verifiable, state: SinkFacts) -> bool:
+    """A refresh replaces only a published result, but the rows of an upsert are visible before they are published."""
+    job = facts.job
+    known = state.identity
+    if known is None or state.history.run or facts.captures_changes or not (state.deduplicates and state.replayable):
+        return False
+    if (known.generation, known.run) == (job.generation, job.sink_run):
+        return known.has_stale_rows
+    return (await sink.read_content(job.key.task)).has_records
 
 
 async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, state: SinkFacts, past: TaskPast) -> None:
@@ -424,9 +445,15 @@ def describe_missing_rows(facts: JobFacts, missing: str) -> str:
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
     """Read the history of a sink if its published run decides which mask keys it has. Otherwise it is empty."""
     facts = plugins.facts
-    if not has_mask_keys(facts) or facts.follows_log or facts.writes_to_buffer or facts.job.site:
+    if not has_mask_keys(facts) or facts.follows_log or facts.job.site:
         return SinkHistory()
-    if not facts.get_sink_traits(index).has(Verifiable):
+    return await read_sink_history(plugins, index)
+
+
+async def read_sink_history(plugins: JobPlugins, index: int) -> SinkHistory:
+    """Read the history through another instance of the sink. It is empty if the sink has none, or is out of reach."""
+    facts = plugins.facts
+    if facts.writes_to_buffer or not facts.get_sink_traits(index).has(Verifiable):
         return SinkHistory()
     async with plugins.open_sink(index) as sink:
         return await require_capability(sink, Verifiable).read_history(facts.job.key.task)

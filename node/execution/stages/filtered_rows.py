@@ -20,11 +20,12 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from collect_node.grouping import group_pairs
-from collect_node.plugin import Batch, Comparable, Record, Schema, Stream
+from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.sink_check import decode_identity, read_sink_history
 from node.execution.pipeline.stored_rows import read_rows_by_key
 from node.execution.pipeline.traced_transforms import (
     Identity,
@@ -68,6 +69,14 @@ class FilteredRows:
 
     async def open(self) -> None:
         await self._transforms.open()
+        if self._facts.job.replaces:
+            histories = [await read_sink_history(self._plugins, index) for index in self.indexes]
+            self._starts_empty &= not any(map(self._may_have_rows, histories))
+
+    def _may_have_rows(self, history: SinkHistory) -> bool:
+        """Check whether a refresh meets unpublished rows. The sink of a small run is not checked yet."""
+        identity = None if history.run else decode_identity(history.identity)
+        return identity is not None and (identity.has_stale_rows or identity.run != self._facts.job.sink_run)
 
     async def find_removals(
         self, batch: Batch, result: Batch, rejected: int, unique_keys: Sequence[tuple[str, ...]]

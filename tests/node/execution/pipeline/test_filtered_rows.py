@@ -57,6 +57,7 @@ class Shop:
         self.folder = node.root / self.name
         self.folder.mkdir()
         self._client = Client(node.url)
+        self.refreshes = False
         self._version = 0
         self._is_submitted = False
         self.query("CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT, n INTEGER, version INTEGER)")
@@ -80,13 +81,15 @@ class Shop:
             "sink": {"plugin": "sql", "path": f"{self.name}/copy.db", "table": "t", **sink},
         }
         if self._is_submitted:
-            self._client.run(self.name, check=False, timeout=HANG_TIMEOUT)
+            self._client.run(
+                self.name, full_refresh=self.refreshes, yes=self.refreshes, check=False, timeout=HANG_TIMEOUT
+            )
         else:
             self._client.wait(self._client.submit(spec | more)[0].id, check=False, timeout=HANG_TIMEOUT)
         self._is_submitted = True
         run = self._client.get_task(self.name).run
         assert run is not None
-        assert not run.error
+        assert not run.error, run.error
         return " ".join(run.warnings)
 
 
@@ -197,3 +200,18 @@ def test_a_copy_without_the_primary_key_needs_a_unique_index(shop: Shop, *, has_
     shop.set_rows({2: 0})
     assert ("may not be unique" in shop.run_task(step, {"key": ["code"]})) != has_index
     assert shop.query("SELECT code FROM t", "copy.db") == [("101",)]
+
+
+def test_a_refresh_removes_the_filtered_rows_of_a_run_that_was_never_published(shop: Shop) -> None:
+    shop.set_rows({1: 9, 2: 9})
+    with pytest.raises(AssertionError, match=r"expect\.records"):
+        shop.run_task(FILTER, {}, expect={"records": 3})
+    assert shop.query("SELECT id FROM t", "copy.db") == [(1,), (2,)]
+    shop.set_rows({1: 0, 3: 9, 4: 9, 5: 9})
+    shop.query("DELETE FROM t WHERE id = 2")
+    shop.refreshes = True
+    warnings = shop.run_task(FILTER, {})
+    assert shop.query("SELECT id FROM t WHERE id <> 2", "copy.db") == shop.query("SELECT id FROM t WHERE n >= 5")
+    assert "may keep those that the source no longer has" in warnings
+    assert shop.run_task(FILTER, {}) == ""
+    assert shop.query("SELECT id FROM t", "copy.db") == shop.query("SELECT id FROM t WHERE n >= 5")

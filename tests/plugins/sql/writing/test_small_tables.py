@@ -300,3 +300,17 @@ async def test_a_kill_at_each_step_stores_all_tables_or_none(
         assert all(tables == before for tables in seen)
         for old, new, stored in zip(before, route.read_source(), route.read_sink(), strict=True):
             assert sorted(stored) == sorted(new + old * (mode == "append"))
+
+
+@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+async def test_an_edit_that_is_undone_after_a_cancelled_plan_is_named_as_the_cause(route: Route) -> None:
+    report = await plan_incremental_run(route, "1-run", {})
+    states = {plan.name: StreamState(plan, "1-run", plan.cursor, published="1-run") for plan in report.stream_plans}
+    edit = {"t1": {"transform": [{"plugin": "fields", "where": "id > 0"}]}}
+    await plan_incremental_run(route, "2-run", edit, stream_states=states)
+    report = await plan_incremental_run(route, "3-run", {}, stream_states=states)
+    (stopped,) = (stream for stream in report.stream_plans if stream.status)
+    assert "was cancelled" in stopped.error
+    states["t1"] = StreamState(stopped, "3-run", published="1-run")
+    report = await plan_incremental_run(route, "4-run", {}, stream_states=states, stream_resets={"t1": 1})
+    assert not any(stream.status for stream in report.stream_plans)
