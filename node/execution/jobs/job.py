@@ -33,7 +33,6 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import SlotSize
-from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.faults import NO_FAULT
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
@@ -319,13 +318,7 @@ class JobRun:
         if publish and self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
             sinks = DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
         self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
-        try:
-            await pipeline.run()
-        except LogAhead:
-            if self.plugins.facts.writes_to_buffer and self._host.ask is not None:
-                report = load_extension("buffer:log-gap")
-                await self._host.ask(report(self.plugins.facts.spec.sink[0]["task"], self.job.generation))
-            raise
+        await pipeline.run()
         if not pipeline.done:
             return self._describe_early_stop()
         if publish and not pipeline.published:

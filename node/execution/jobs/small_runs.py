@@ -92,7 +92,7 @@ def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
 
 def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
     """Return the class of the task's only sink, if it can commit groups on this node."""
-    if len(facts.spec.sink) != 1 or facts.job.sink_nodes or facts.writes_to_buffer:
+    if len(facts.spec.sink) != 1 or facts.job.sink_nodes:
         return None
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
     return sink if issubclass(sink, CommitsGroups) else None
@@ -103,7 +103,7 @@ def stages_files(facts: JobFacts) -> bool:
 
     A node of version 3.0.0 would not call `finish_steps`.
     """
-    is_local = len(facts.spec.sink) == 1 and not (facts.job.sink_nodes or facts.writes_to_buffer)
+    is_local = len(facts.spec.sink) == 1 and not facts.job.sink_nodes
     if not (is_local and facts.stream_name and facts.is_mesh_upgraded):
         return False
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))

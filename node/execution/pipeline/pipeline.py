@@ -104,7 +104,7 @@ class Pipeline:
                     raise Retryable("a sink reports that its position has moved, but it is unchanged") from None
                 stuck = before
             except Permanent as error:
-                if not any(stage.recover(error) for stage in self._stages):
+                if not any([await stage.recover(error) for stage in self._stages]):
                     raise
                 await self._roll_back()
                 self._sinks.resume = self.progress.position

@@ -62,6 +62,6 @@ class Stage:
     def on_commit(self, checkpoint: Checkpoint | None) -> None:
         """The sinks have committed all batches so far. None: they have only flushed them into an open transaction."""
 
-    def recover(self, error: Permanent) -> bool:  # noqa: ARG002 -- for subclasses
+    async def recover(self, error: Permanent) -> bool:  # noqa: ARG002 -- for subclasses
         """Return True if a new attempt from the last commit can avoid the error. Otherwise the job fails."""
         return False

@@ -14,7 +14,7 @@ from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import CreateSource, ShardSource
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import needs_transforms
-from node.execution.stages.buffer_fields import BufferFieldsStage
+from node.execution.stages.buffering import BufferStage
 from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
@@ -35,7 +35,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         ErrorDocumentStage: may_replace_by_document(facts),
         TransformStage: needs_transforms(plugins),
         SampleStage: facts.spec.limit is not None,
-        BufferFieldsStage: facts.writes_to_buffer,
+        BufferStage: facts.writes_to_buffer,
         SharedNamesStage: facts.captures_changes,
         MirrorStage: facts.captures_changes and not facts.writes_to_buffer,
         TableStopsStage: facts.source_class.captures_changes,

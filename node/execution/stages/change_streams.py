@@ -67,7 +67,7 @@ class TableStopsStage(Stage):
         if self._stops is not None and checkpoint is not None:
             self._stops.add_delivery_faults(self.sinks.list_stopped_tables())
 
-    def recover(self, error: Permanent) -> bool:
+    async def recover(self, error: Permanent) -> bool:
         """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
         stops = self._stops
         source = self.plugins.facts.spec.source
