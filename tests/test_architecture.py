@@ -615,11 +615,8 @@ FOREIGN_PHRASES = {
     "out of range", "value in", "zero date", "Connect to ",
 }  # fmt: skip
 """These are searched in the messages of a database or a library. Some message of ours happens to have them too."""
-SEARCHED_NOTICES = {
-    " and publishing", " was added as ", "as null", "not above the cursor", "not in the manifest", "still committing",
-    "the source keeps its log", "the source went back",
-}  # fmt: skip
-"""Warnings, findings and status lines have no value beside their text yet. Do not add to this list."""
+SEARCHED_NOTICES = {" was added as ", "the source went back"}
+"""The ledger stores the warnings and schema changes of a run only as texts. Do not add to this list."""
 
 
 def test_no_code_searches_our_own_messages(product: SyntaxNodes) -> None:

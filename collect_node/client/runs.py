@@ -17,6 +17,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from collect_node.client.errors import InvalidInput, ProblemError, Unreachable, WaitTimeout
+from collect_node.plugin.faults import extract_remedy
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import QUARANTINED, TERMINAL, Run, Task, explain_reload, is_same_run
 
@@ -100,7 +101,7 @@ def is_recurring(task: Task) -> bool:
 
 def has_run_ended(task: Task) -> bool:
     """Check whether there is nothing left to wait for. A quarantined task continues only after a person repairs it."""
-    return task.state in TERMINAL or (task.state == "paused" and (task.reason or "").startswith(QUARANTINED))
+    return task.state in TERMINAL or task.reason_code == QUARANTINED
 
 
 async def wait_for_runs(
@@ -183,7 +184,7 @@ def _list_stream_results(task: Task) -> list[StreamResult]:
 
 
 def _explain_failure(task: Task) -> tuple[str, str, str | None]:
-    """Return the error, the code and the remedy of a run that did not succeed. In an error, a remedy follows "; "."""
+    """Return the error, the code and the remedy of a run that did not succeed."""
     run = task.run
     ref = (task.tenant == "default" and task.name) or task.id
     if task.state == "cancelled":
@@ -192,8 +193,12 @@ def _explain_failure(task: Task) -> tuple[str, str, str | None]:
         remedy = f"remove the cause, then use `collect task resume {ref}`"
         return f"{task.reason}; {remedy}", QUARANTINED, remedy
     if error := task.reason or (run and run.error):
-        cause = next((stream.error for stream in task.streams if stream.error), error)
-        return error, (run and run.error_code) or "failed", cause.partition("; ")[2] or None
+        causes = ((stream.error, stream.fault) for stream in task.streams if stream.error)
+        return (
+            error,
+            (run and run.error_code) or "failed",
+            extract_remedy(*next(causes, (error, run.fault if run else None))) or None,
+        )
     count = (run and run.records.dead) or task.dead_letters
     remedy = f"`collect task errors {ref}` lists them, and `collect task retry {ref} --dead-letters` replays them"
     if task.changes:

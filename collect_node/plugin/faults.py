@@ -1,5 +1,6 @@
 """The parts of an error that programs act on. They travel beside its text, which is only for people."""
 
+import re
 from collections.abc import Callable
 
 import msgspec
@@ -16,6 +17,13 @@ NO_PRIMARY_KEY = "has no primary key"
 OTHER_WRITER = "the sink has records that this task does not know"
 TABLE_STOPPED = "the table is no longer followed"
 WAITING = "another program is in the way"
+UNLISTED_FILE = "is in the folder and not in the manifest"
+
+BELOW_CURSOR = "not above the cursor"
+OUTSIDE_RANGE = "outside of the range"
+UNFINISHED_LINE = "the last line has no end yet; the next run reads it"
+CHANGED_LATER = "changed after the run began, so a later run collects it"
+"""These four are the values of `Dropped.reason` for a record that belongs to another run."""
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -27,6 +35,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `column`: a column that the task names, but that does not exist.
     - `cause`: a fixed phrase that says more than the code, such as "changes may be lost".
     - `remedies`: the actions that the text offers, such as "full-refresh", "accept-new" or "accept-sink".
+    - `remedy_length`: how many characters at the end of the text are the remedy; 0 if it was not given separately.
     """
 
     code: str = ""
@@ -36,6 +45,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     column: str = ""
     cause: str = ""
     remedies: tuple[str, ...] = ()
+    remedy_length: int = 0
 
     def mask(self, hide: Callable[[str], str]) -> "Fault":
         """Apply to the texts of a plugin what its message gets. Even the name of a table may equal a secret."""
@@ -56,6 +66,26 @@ _OLD_REMEDIES = {
     "take it over and replace its records": REPLACE_SINK,
     "accept the gap and delete its older records": REPLACE_SINK,
 }
+_OLD_REASONS = {
+    "no-node": "no node can run it",
+    "quarantined": "quarantined",
+    "stopping": "paused.*; shards still committing",
+    "last-run": "last run ",
+    "retrying": r"(?s).*\(attempt \d+\)$",
+    "waiting": "waits|waiting|paused: ",
+    "log-risk": "the (log|queue) of the source|the source keeps its log",
+}
+
+
+def convert_old_reason(text: str) -> str:
+    """Return the code of a task's reason or a site's warning of version 3.0.0. These patterns are frozen too."""
+    return next((code for code, pattern in _OLD_REASONS.items() if re.match(pattern, text)), "")
+
+
+def extract_remedy(text: str, fault: Fault | None) -> str:
+    """Return the remedy of an error. In a text that was raised in one piece or was cut, it follows the first "; "."""
+    length = fault.remedy_length if fault else 0
+    return text[-length:] if text[:-length].endswith(("; ", ". ")) else text.partition("; ")[2]
 
 
 def convert_old_error(text: str | None) -> Fault:

@@ -110,6 +110,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `last_run`: the state of its last run that has ended.
     - `error`, `code`: why it is refused, or why its last run has failed.
     - `warnings`: for example that the log of the source is growing while the buffer is full.
+    - `log_risk`: the one of them that says what happens at the source while the task does not collect.
     - `lag`: for a change stream, the seconds by which the site is behind its source.
     - `stopped`: for each stopped table of a change stream, a text with its name, the cause and the remedy.
     - `held_back`: the number of new tables and columns that it leaves out, because the task hides fields.
@@ -125,6 +126,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     lag: float | None = None
     stopped: list[str] = []
     held_back: int = 0
+    log_risk: str = ""
     backlog: Backlog = msgspec.field(default_factory=Backlog)
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, convert_old_reason
 from collect_node.schema.losses import Loss
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
@@ -14,7 +14,7 @@ TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
 NO_NODE = "no node can run it"
 """How the `reason` of a task begins while every node lacks something that the task needs."""
 QUARANTINED = "quarantined"
-"""Begins the reason of a task that was paused because it kept hanging or crashing its worker."""
+"""The `reason_code` of a task that was paused because it kept hanging or crashing its worker."""
 
 
 class RecordCounts(msgspec.Struct):
@@ -235,6 +235,8 @@ class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
     - `state`, `reason`: its state, and an explanation of it. `TERMINAL` has the states in which a task has ended.
+    - `reason_code`: the kind of the reason, for programs: "no-node", "quarantined", "stopping" (it is paused, but
+      shards still commit), "retrying", "waiting", "last-run", or "" for any other.
     - `status`: how it is doing. This is the state, unless one of these says more: "healthy" (it waits for its next run,
       and the last one has copied everything), "streaming", "partial", "late", "retrying", "failing" or "blocked".
     - `copied_at`: the start of the last run in which no stream has failed. A replay of dead letters does not count.
@@ -293,6 +295,12 @@ class Task(msgspec.Struct, kw_only=True):
     status: str = ""
     copied_at: str | None = None
     last_fault: Fault | None = None
+    reason_code: str | None = None
+
+    def __post_init__(self) -> None:
+        """Complete the answer of an older node."""
+        if self.reason_code is None:
+            self.reason_code = convert_old_reason(self.reason or "")
 
 
 def explain_reload(ref: str) -> str:
@@ -459,12 +467,14 @@ class LogEntry(msgspec.Struct):
     """Something that has happened to a task. `node`: the name of the node that logged it, if only that node has it.
 
     In a full log, `at` is empty for a warning that applies now, such as that a node has not answered.
+    `kind`: "edit" for a change of the definition, "end" for the end of a run, and otherwise "".
     """
 
     at: str
     text: str
     level: LogLevel = "info"
     node: str | None = None
+    kind: str = ""
 
 
 class StreamDetail(StreamStatus, kw_only=True):

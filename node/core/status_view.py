@@ -4,7 +4,7 @@ The state alone would mislead: a task is "scheduled" whether its runs succeed or
 its last run while its task is paused.
 """
 
-from collect_node.schema.tasks import NO_NODE, StreamDetail, Task
+from collect_node.schema.tasks import StreamDetail, Task
 from node.core.scheduling.task import LiveTask
 
 _STATUSES_OF_STALE_COPIES = ("paused", "blocked", "late", "cancelled")
@@ -14,7 +14,7 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
     """Return `Task.status`. All other fields of the task must be filled."""
     if task.state not in ("scheduled", "pending", "running") or live_task.effective.spec.sites is not None:
         return task.state
-    if (task.reason or "").startswith(NO_NODE):
+    if task.reason_code == "no-node":
         return "blocked"
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
     if live_task.is_streaming and not is_retrying:

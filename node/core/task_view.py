@@ -62,6 +62,7 @@ from state.summaries import is_run_pruned
 NO_FACTS = TaskFacts()
 NO_RUN = RunFacts()
 _NOT_STARTED = ShardProgress(NO_TOKEN, "pending")
+_AWAITS_REQUEST = "waits for the request for this run from another node; cancel it if that node is lost"
 FAILING = "failing"
 """How a scheduled task is counted after a failed run. Users see it among the failed tasks, but it has not ended."""
 
@@ -103,36 +104,37 @@ class TaskReader:
 
     # ---- state
 
-    def get_state(self) -> tuple[str, str | None]:
-        """Return the task's state, and a human-readable reason."""
+    def get_state(self) -> tuple[str, str | None, str]:
+        """Return the task's state, a human-readable reason, and `Task.reason_code`."""
         request = self.live_task.find_next_request()
         started = self._has_run_started(request)
         if self.desired.paused and (request is not None or self.live_task.recurring):
             if self.desired.superseded_by:
-                return "paused", explain_superseded_task(str(self.id), self.desired.superseded_by)
+                return "paused", explain_superseded_task(str(self.id), self.desired.superseded_by), ""
             if self.desired.quarantine:
-                return "paused", f"{QUARANTINED}: {self.desired.quarantine}"
+                return "paused", f"{QUARANTINED}: {self.desired.quarantine}", QUARANTINED
             stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
             by = f" by {self.desired.paused_by}" if self.desired.paused_by else ""
             more = f"; shards still committing: {stopping}" if stopping else ""
-            return "paused", f"paused{by}{more}"
+            return "paused", f"paused{by}{more}", "stopping" if stopping else ""
         if request is not None and self.live_task.is_awaiting_command(request):
-            return "running", "waits for the request for this run from another node; cancel it if that node is lost"
+            return "running", _AWAITS_REQUEST, "waiting"
+        waits = explain_waiting_task(self.core, self.live_task) if started or request is not None else None
+        code = "waiting" if waits else ""
         if started:
-            return "running", explain_waiting_task(self.core, self.live_task) or self._explain_live_run()
+            return ("running", waits, code) if waits else ("running", *self._explain_live_run())
         if request is not None and request.kind != "schedule":
-            return "pending", explain_waiting_task(self.core, self.live_task)
+            return "pending", waits, code
         if self.live_task.recurring:
             if (labels := self.effective.spec.sites) is not None:
                 selection = ", ".join(f"{key}={value}" for key, value in labels.items())
-                return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites"
+                return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites", ""
             if request is not None and self.effective.spec.after:
-                return "pending", explain_waiting_task(self.core, self.live_task)
-            waits = explain_waiting_task(self.core, self.live_task) if request is not None else None
-            return "scheduled", waits or "; ".join(
-                filter(None, (self._explain_last_run(), self._explain_after()))
-            ) or None
-        return self._get_final_state()
+                return "pending", waits, code
+            last_run = self._explain_last_run()
+            reason = waits or "; ".join(filter(None, (last_run, self._explain_after())))
+            return "scheduled", reason or None, code or ("last-run" if last_run else "")
+        return *self._get_final_state(), ""
 
     def _explain_after(self) -> str | None:
         after = self.effective.spec.after
@@ -153,17 +155,16 @@ class TaskReader:
             return True
         return self.core.scheduler.find_bulk_group(self.id) is not None
 
-    def _explain_live_run(self) -> str | None:
-        run = self.live_run
-        if run is None:
-            return None
+    def _explain_live_run(self) -> tuple[str | None, str]:
+        if (run := self.live_run) is None:
+            return None, ""
         if (shard := run.find_retried_shard()) is not None:
             where = "" if run.loaded else f"shard {shard.key}: "
-            return f"{where}{shard.error} (attempt {shard.attempt})"
+            return f"{where}{shard.error} (attempt {shard.attempt})", "retrying"
         if run.loaded is not None:
             total = len(run.effective.spec.steps)
-            return f"published; at step {min(total, (run.step.position or 0) + 1)} of {total}"
-        return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase)
+            return f"published; at step {min(total, (run.step.position or 0) + 1)} of {total}", ""
+        return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase), ""
 
     def _explain_last_run(self) -> str | None:
         if not self._find_last_outcome():
@@ -372,8 +373,8 @@ class TaskReader:
     # ---- the shapes
 
     def describe_task(self) -> Task:
-        state, reason = self.get_state()
-        reason = explain_blocked_task(self.core, self.live_task) or reason
+        state, reason, reason_code = self.get_state()
+        reason, reason_code = explain_blocked_task(self.core, self.live_task) or (reason, reason_code)
         spec = self.effective.spec
         last_run, last_error, last_fault = self._find_last_outcome() or (None, None, None)
         run = self.describe_current_run()
@@ -390,6 +391,7 @@ class TaskReader:
             priority=self.effective.priority,
             state=state,
             reason=reason,
+            reason_code=reason_code,
             last_run=last_run,
             last_error=last_error,
             last_fault=last_fault,
@@ -589,8 +591,8 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
     return round(read * (1.0 - progress) / progress / rate, 1)
 
 
-def explain_blocked_task(core: Core, task: LiveTask) -> str | None:
-    """Say why no node can run the task, now or at its next scheduled time. Only its steward knows."""
+def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
+    """Say why no node can run the task, now or at its next scheduled time, with a code. Only its steward knows."""
     desired = task.desired
     if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
         return None
@@ -604,12 +606,12 @@ def explain_blocked_task(core: Core, task: LiveTask) -> str | None:
         and task.upstream.problem
         and task.upstream.after == task.effective.spec.after
     ):
-        return task.upstream.problem
+        return task.upstream.problem, "waiting"
     reason = core.steward.leasing.explain_no_node(task.needs)
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
         remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
-        return f"{reason}; the run keeps the definition with which it began; {remedy}"
-    return reason
+        return f"{reason}; the run keeps the definition with which it began; {remedy}", "no-node"
+    return (reason, "no-node") if reason else None
 
 
 def explain_waiting_task(core: Core, task: LiveTask) -> str | None:

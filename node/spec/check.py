@@ -63,6 +63,7 @@ from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.capabilities import BUFFER_SINK
+from plugins.options.decoding import classify_validation_error
 from plugins.registry import Registry
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -565,7 +566,7 @@ def convert_fields(
     value.
     """
     if not isinstance(table, dict):
-        problems.add(pointer, f"expected a table, got {describe_type(table)}", value=table)
+        problems.add(pointer, f"expected a table, got {describe_type(table)}", value=table, code="structure")
         return None
     fields = {field.encode_name: field for field in msgspec.structs.fields(shape)}
     values = dict(instead)
@@ -634,7 +635,13 @@ def report_validation_error(
         problems.add(pointer, message, value=value, allowed="a-z, 0-9 and -, 1 to 63 characters")
     else:
         path, message = split_validation_error(error)
-        problems.add(pointer + path, message, value=None if path else value, allowed=words or None)
+        problems.add(
+            pointer + path,
+            message,
+            value=None if path else value,
+            allowed=words or None,
+            code=classify_validation_error(error),
+        )
 
 
 def split_validation_error(error: msgspec.ValidationError) -> tuple[str, str]:

@@ -123,7 +123,11 @@ class _ConfigChecker:
             return
         if types and not any(type(value) in _TYPES[name] for name in types):
             expected = " or ".join(name for name in types if name != "null")
-            yield ProblemItem(pointer=pointer, message=f"expected {expected}, got {describe_type(value)}")
+            yield ProblemItem(
+                pointer=pointer,
+                message=f"expected {expected}, got {describe_type(value)}",
+                code="structure" if {"array", "object"} & {*types} else "",
+            )
         elif choices and value not in choices:
             yield ProblemItem(pointer=pointer, message="is not one of the choices", allowed=list(map(str, choices)))
         elif forms := get_part(schema, "oneOf", list) or get_part(schema, "anyOf", list):

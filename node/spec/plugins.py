@@ -97,7 +97,7 @@ class PluginChecker:
         if problems.full:
             return None
         if not isinstance(table, dict):
-            problems.add(pointer, f"expected a table, got {describe_type(table)}")
+            problems.add(pointer, f"expected a table, got {describe_type(table)}", code="structure")
             return None
         plugin = self._find_plugin(role, table, pointer, problems)
         if plugin is None:

@@ -53,7 +53,7 @@ from collect_node.plugin.changes import (
     build_stop_alert,
     is_markable,
 )
-from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, Fault
+from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, WAITING, Fault
 from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import (
@@ -512,7 +512,7 @@ class LogFollower:
         if state.status and not (problem or is_requested):
             problem = await self._explain_added_rows(name)
         if problem:
-            await self._stop_table(name, "stopped", problem)
+            await self._stop_table(name, "stopped", problem, Fault(cause=WAITING) if info.is_waiting else None)
         elif is_new and self._is_first and not (self._source.options.initial_snapshot or self._task.is_reload):
             state.live = True
         elif reload := Reload(name, "") if is_new else self._find_reload(name, state, info):

@@ -91,6 +91,7 @@ class TableInfo(NamedTuple):
         alter: Set if it has changed since the known version in a way that needs no load. It names the table as it was
             known. If the task `may_alter` it, all later events must have the new definition, also the older ones.
         renames: Those since the known version. They may bring masked values under a name that has no mask.
+        is_waiting: The `problem` may pass by itself, as a lock does.
 
     """
 
@@ -103,6 +104,7 @@ class TableInfo(NamedTuple):
     needs_full_rows: bool = False
     alter: Alter | None = None
     renames: Renames = Renames()
+    is_waiting: bool = False
 
 
 class TablePage(NamedTuple):

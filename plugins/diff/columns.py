@@ -34,6 +34,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
+from plugins.diff.results import STORED_AS_NULL
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -161,7 +162,7 @@ class FieldComparer:
                 value = convert_value(value, types.DECIMAL)
         is_zero_date = self.type.kind != "text" and isinstance(value, str) and ZERO_DATE.fullmatch(value)
         if is_source and self._substitute_null(self.type, value) is None:
-            self.substitutes[f"{self.name}: a value that the sink does not have was stored as null"] += 1
+            self.substitutes[f"{self.name}: {STORED_AS_NULL}"] += 1
             return None, None
         if is_zero_date:
             value = re.sub(r"(T00:00:00)?(\.0*)?Z?$", "", value.replace(" ", "T"))

@@ -6,6 +6,8 @@ import msgspec
 
 DifferenceKind = Literal["missing", "extra", "changed", "duplicate"]
 
+STORED_AS_NULL = "a value that the sink does not have was stored as null"
+
 
 class RowDifference(msgspec.Struct, frozen=True, omit_defaults=True):
     """One row that differs.

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
+from collect_node.plugin.faults import CHANGED_LATER
 from collect_node.plugin.ordering import get_column
 from plugins.reading import selection
 
@@ -81,8 +82,7 @@ class TimeFilter:
         if any(later):
             batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
             batch.max_cursor = self._filter.find_max_cursor(batch.records)
-            reason = "changed after the run began, so a later run collects it"
-            batch.dropped = [*batch.dropped, Dropped(reason, sum(later), expected=True)]
+            batch.dropped = [*batch.dropped, Dropped(CHANGED_LATER, sum(later), expected=True)]
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         layouts = {self.field: self.layout} if self.layout else {}

@@ -321,7 +321,13 @@ def _report_wrong_value(kind: Any, value: Any, location: str, error: msgspec.Val
     allowed = description.get("enum") or description.get("type")
     if allowed is None:
         allowed = [part.get("type") for part in description.get("anyOf", ()) if part.get("type")] or None
-    return OptionProblem(pointer=location, message=_format_error(error), value=mask_secrets(value), allowed=allowed)
+    return OptionProblem(
+        pointer=location,
+        message=_format_error(error),
+        value=mask_secrets(value),
+        allowed=allowed,
+        code=classify_validation_error(error),
+    )
 
 
 def _split_union(kind: Any) -> tuple[Any, ...]:
@@ -338,6 +344,11 @@ def mask_secrets(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: MASK if key == "secret" else mask_secrets(item) for key, item in value.items()}
     return value
+
+
+def classify_validation_error(error: msgspec.ValidationError) -> str:
+    """Return the code "structure" if msgspec has got a string in place of a list or a table."""
+    return "structure" if re.match(r"Expected `(array|object)\b.*, got `str`", str(error)) else ""
 
 
 def _format_error(error: msgspec.ValidationError) -> str:

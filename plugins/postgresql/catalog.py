@@ -177,19 +177,26 @@ class CatalogTable(msgspec.Struct, frozen=True):
 
     def find_problem(self) -> str:
         """Say why the table cannot be followed although it may be published, and how to fix that. "": it can."""
+        return "".join(self.explain_problem())
+
+    def explain_problem(self) -> tuple[str, str]:
+        """Return the cause in `find_problem`, and the rest of its text."""
         if self.kind not in "rp":
-            return "it is a view or a foreign table, which has no log; copy it with the source sql"
+            return "it is a view or a foreign table, which has no log", "; copy it with the source sql"
         if unlogged := [partition.quoted for partition in self.partitions if not partition.is_logged]:
-            return f"it is not in the log; run `ALTER TABLE {unlogged[0]} SET LOGGED`, or exclude the table"
+            return "it is not in the log", f"; run `ALTER TABLE {unlogged[0]} SET LOGGED`, or exclude the table"
         if problem := self._find_identity_problem():
             return problem
         if not self.is_readable:
-            return f"the user may not read it; run `GRANT SELECT ON {self.quoted} TO {self.user}`"
+            return "the user may not read it", f"; run `GRANT SELECT ON {self.quoted} TO {self.user}`"
         if self.hides_rows:
-            return f"row-level security hides some rows; run `ALTER ROLE {self.user} BYPASSRLS`, or exclude the table"
+            return (
+                "row-level security hides some rows",
+                f"; run `ALTER ROLE {self.user} BYPASSRLS`, or exclude the table",
+            )
         if lacking := self.explain_unpublished_columns().keys() & self.key:
-            return f"the publication leaves out its key column {min(lacking)}; add that to the column list"
-        return ""
+            return f"the publication leaves out its key column {min(lacking)}", "; add that to the column list"
+        return "", ""
 
     @property
     def _generated(self) -> set[str]:
@@ -222,14 +229,14 @@ class CatalogTable(msgspec.Struct, frozen=True):
         differs = self.identity == "full" or {*relation.key} != {*self.key}
         return "a partition has another replica identity than the table" * differs
 
-    def _find_identity_problem(self) -> str:
+    def _find_identity_problem(self) -> tuple[str, str] | None:
         faults = [*filter(None, map(self._find_identity_fault, self._list_relations()))]
         if self.kind == "p" and not self._default_identity:
             faults.insert(0, "it has no usable primary key, so a new partition would have no replica identity")
         if not faults:
-            return ""
+            return None
         harm = "" if self.is_safe_to_publish else ", and publishing it would make UPDATE and DELETE on it fail"
-        return f"{faults[0]}{harm}; {self._suggest_identity()}, or exclude the table"
+        return faults[0], f"{harm}; {self._suggest_identity()}, or exclude the table"
 
     def explain_old_rows(self) -> str:
         """Return the statements that make the log hold whole old rows; "" if it does."""

@@ -761,7 +761,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if reload := self._find_brief_change(table, before.get(table.oid, table)) or requested:
                 infos[table.name] = infos[table.name]._replace(reload=infos[table.name].reload or reload)
             if table.membership is None and not infos[table.name].problem:
-                infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
+                infos[table.name] = infos[table.name]._replace(
+                    problem=problems.get(table.name, "it is not published"),
+                    is_waiting=table.name in problems and self._slot.owns_publication and table.is_owned,
+                )
         self._extended = set()
         self._awaits_catalog = False
         self._origin.pop("labels", None)

@@ -25,8 +25,6 @@ MIN_VERSION = 130_000
 RELEASE_POLLS = 100
 POLL_SECONDS = 0.05
 """How long to wait for a slot after its reader was told to end."""
-NOT_YET_PUBLISHED = "it could not be published yet"
-"""Begins the problem of a table that was locked. The next look at the catalogue tries again."""
 _USE_PUBLICATION = SetOption("source.publication", "collect", 'set publication = "collect"')
 _OPTIONS = "publish_via_partition_root = true"
 
@@ -113,7 +111,7 @@ class ReplicationSlot:
             if not (self.owns_publication and table.is_owned):
                 problems[table.name] = self.explain_unpublished(db, table)
             elif error := await self._try_alter(db, f"ADD TABLE ONLY {table.quoted}"):
-                problems[table.name] = f"{NOT_YET_PUBLISHED}: {error}"
+                problems[table.name] = f"it could not be published yet: {error}"
         return problems
 
     async def withdraw_unsafe_tables(self, db: Database) -> list[tuple[str, Fault]]:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import BELOW_CURSOR, OUTSIDE_RANGE, Fault
 from plugins.options.decoding import find_nearest_name
 from plugins.records import formats
 
@@ -114,7 +114,7 @@ def build_record_filter(
             key = layout.read(cursor)  # the user may have set it in the source's form
             cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
         keep = ordering.build_cursor_filter(cursor, inclusive=since.inclusive, read=layout.read, misfits=incomparable)
-        return RecordFilter(since.field, keep, layout, "the cursor", incomparable, "not above the cursor", reports)
+        return RecordFilter(since.field, keep, layout, "the cursor", incomparable, BELOW_CURSOR, reports)
     except ValueError as error:
         raise Permanent(str(error), code="range") from None
 
@@ -139,9 +139,7 @@ def _build_range_filter(
         inner = keep
         gaps = [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]
         keep = lambda value: inner(value) and not any(gap(value) for gap in gaps)  # noqa: E731
-    return RecordFilter(
-        field, keep, layout, "the range", incomparable, "outside of the range" if whole else "", reports
-    )
+    return RecordFilter(field, keep, layout, "the range", incomparable, OUTSIDE_RANGE if whole else "", reports)
 
 
 def choose_layout(

@@ -117,8 +117,8 @@ async def _inspect_postgresql(source: Database, names: Sequence[str], inventory:
             inventory.findings.append(_report_unreadable(table.name, "row-level security hides rows", remedy))
         else:
             readable.add(table.name)
-            if problem := table.find_problem():
-                inventory.log_gaps[table.name] = problem.partition(";")[0].partition(", and publishing")[0]
+            if cause := table.explain_problem()[0]:
+                inventory.log_gaps[table.name] = cause
     inventory.tables.update(
         await source.catalog.describe_tables(ALL_SCHEMAS, [name for name in names if name in readable])
     )

@@ -30,7 +30,7 @@ from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
-from collect_node.schema.tasks import NO_NODE, TERMINAL, DeadLetterItem, ErrorEntry, Task
+from collect_node.schema.tasks import TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
 from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, list_accepted_names
 from node.cli.copy.destinations import Destinations, is_expendable
@@ -746,7 +746,7 @@ class Copier:
     def _find_fatal_error(self, task: Task, errors: list[ErrorEntry]) -> CopyFailed | None:
         if problem := self._node.health.explain_disk_problem():
             return CopyFailed(f"the state cannot be saved: {problem}; free some space", "disk-full")
-        if task.state == "paused" or (task.reason or "").startswith(NO_NODE):
+        if task.state == "paused" or task.reason_code == "no-node":
             return CopyFailed(task.reason or "the copy cannot run", "worker-died")
         if self._is_following:
             errors = [error for error in errors if not is_outage(error.code)]

@@ -9,7 +9,6 @@ from node.cli.copy.files import shorten_paths
 from node.cli.failures import FAILED, CommandError, format_json, sanitize_text
 
 JSON_REMEDY = """write it as JSON, such as --set 'transform=[{"plugin": "fields", "drop": ["note"]}]'"""
-_EXPECTS_JSON = re.compile(r"[Ee]xpected `?(array|object|a table)\b.*, got (`?str`?|a string)$")
 _ARGUMENTS = {
     "/source/url": "source", "/source/path": "source", "/sink/url": "sink", "/sink/path": "sink",
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",
@@ -93,7 +92,7 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
             lines.append(f"{key} is missing; add --set {key}=VALUE")
             continue
         parts = [f"{label}{'' if item.value in (None, '***') else f' {shown}'}: {item.message}"]
-        if not file and _EXPECTS_JSON.match(item.message):
+        if not file and item.code == "structure":
             parts.append(JSON_REMEDY)
         elif item.allowed not in (None, []):
             values = item.allowed if isinstance(item.allowed, list) else [item.allowed]

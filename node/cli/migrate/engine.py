@@ -19,6 +19,7 @@ import msgspec
 from collect_node.platform.files import lock_for_children
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.faults import WAITING, Fault
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyResult
 from node.cli.copy import files
@@ -30,7 +31,6 @@ from node.cli.copy.report import describe_rejections
 from node.cli.copy.session import explain_state_errors
 from node.cli.failures import CommandError
 from plugins.migration.watching import to_log_order
-from plugins.postgresql.slot import NOT_YET_PUBLISHED
 from plugins.registry import Registry
 from plugins.sql.database import Database
 from plugins.sql.state_place import locate_state
@@ -140,8 +140,10 @@ class MirrorProgress:
         positions = [position for position in await self._read_positions() if position.at >= self._started_at]
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
-        reasons = {name: state.reason for name, state in tables.items() if state.status}
-        if stopped := [f"table {name}: {why}" for name, why in reasons.items() if NOT_YET_PUBLISHED not in why]:
+        reasons = {
+            name: state.reason for name, state in tables.items() if state.status and state.fault != Fault(cause=WAITING)
+        }
+        if stopped := [f"table {name}: {why}" for name, why in reasons.items()]:
             raise CommandError("\n".join(stopped))
         return bool(tables) and all(state.live and not (state.load or state.status) for state in tables.values())
 

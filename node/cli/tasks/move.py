@@ -69,7 +69,7 @@ async def _pause_task_and_wait(client: AsyncClient, task: Task) -> bool:
         await client.control_task(task.id, "pause")
     for _ in range(int(STOP_TIMEOUT / POLL_INTERVAL)):
         current = await client.get_task(task.id)
-        if current.state in (*TERMINAL, "paused") and "still committing" not in (current.reason or ""):
+        if current.state in (*TERMINAL, "paused") and current.reason_code != "stopping":
             return active
         await asyncio.sleep(POLL_INTERVAL)
     raise CommandError(f"the shards of the task did not stop within {STOP_TIMEOUT:g} s")

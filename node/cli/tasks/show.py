@@ -339,7 +339,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
         "records": task.run.records.written if task.run else None,
         "dead letters": task.dead_letters or None,
         "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
-        "note": next(filter((task.reason or "").startswith, (NO_NODE, QUARANTINED)), None),
+        "note": {"no-node": NO_NODE, QUARANTINED: QUARANTINED}.get(task.reason_code or ""),
     }
     if (sites := task.sites) is not None:
         row |= {"records": sites.delivered_records, "dead letters": sites.dead_letters or None}

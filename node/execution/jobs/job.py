@@ -472,9 +472,15 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
     is_outdated = failure.code == "credentials" and plugins.credentials.has_outdated_credentials()
     code = "secret-command" if is_renewed else failure.code
     fault = error.to_fault() if isinstance(error, CollectError) else NO_FAULT
+    remedy = plugins.notices.mask_text(getattr(error, "remedy", "")) if isinstance(error, CollectError) else ""
     side, plugin = _split_step(step)
     fault = msgspec.structs.replace(
-        fault, code=code, side=side, plugin=plugin, table=fault.table or plugins.facts.stream_name
+        fault,
+        code=code,
+        side=side,
+        plugin=plugin,
+        table=fault.table or plugins.facts.stream_name,
+        remedy_length=len(remedy),
     )
     return {
         "state": "failed",

@@ -88,8 +88,8 @@ class StallDetector:
 
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
         name = task.group.name or str(task.id)
-        if reason := explain_blocked_task(self._core, task):
-            yield _build_blocked_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
+        if blocked := explain_blocked_task(self._core, task):
+            yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)))
         elif task.desired.paused:
             return
         elif outage := _find_outage(task):

@@ -46,7 +46,7 @@ class AssignedTaskCalls:
 
     async def _find_error(self, task: Task) -> ErrorEntry | None:
         """Return the first error of the current run. Dead letters do not count."""
-        if not (task.last_error or "(attempt " in (task.reason or "")):
+        if not (task.last_error or task.reason_code == "retrying"):
             return None
         errors = await self._replicas.read_about(TaskRef(task.id), ReadErrors)
         error = next((entry for entry in errors if entry.attempt or entry.step == "run"), None)

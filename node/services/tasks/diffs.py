@@ -28,6 +28,7 @@ from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.problems import Refused, build_not_found, build_refusal, require_confirmation
 from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
+from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.streams import describe_streams
@@ -52,8 +53,6 @@ from state.commands import COMMAND_TYPES, StartRun
 from state.facts import FIRST_RUN, split_shard_key
 
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 503, 507)}
-_NO_COMPARISON = "the task has"
-"""Begins the refusal if the task exists, but the comparison does not."""
 _COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.type is int and field.name != "sink"]
 
 
@@ -153,7 +152,8 @@ class TaskDiffs:
         try:
             result = await self._replicas.read_about(task, lambda task_id: ReadDiff(task_id, run, not summary))
         except Refused as refusal:
-            if optional and refusal.problem.detail.startswith(_NO_COMPARISON):
+            if optional and refusal.problem.status == 404:
+                await self._replicas.read_about(task, ReadCoverage)  # raises the 404 of a missing task
                 return web.Response(status=204)
             raise
         return respond_json(result)
@@ -220,7 +220,7 @@ class TaskDiffs:
                 comparisons += [(companion, run)] if run else []
         if not comparisons:
             which = f"no comparison {call.run[:64]!r}" if call.run else "not been compared yet; run `collect diff TASK`"
-            raise build_not_found(f"{_NO_COMPARISON} {which}")
+            raise build_not_found(f"the task has {which}")
         companion, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
         return _describe_diff(task, companion, run, keys=call.keys)
 

@@ -11,7 +11,6 @@ from msgspec import Meta
 
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import (
-    NO_NODE,
     TERMINAL,
     Coverage,
     DeadLetterGroup,
@@ -404,7 +403,7 @@ def _explain_state(task: Task) -> list[str]:
     state = task.state
     reason = task.reason
     if state == "scheduled":
-        if reason and reason.startswith(NO_NODE) and task.next_run_at:
+        if reason and task.reason_code == "no-node" and task.next_run_at:
             return [reason, f"its next run is due at {task.next_run_at}"]
         next_run = task.next_run_at and f"it runs next at {task.next_run_at}"
         reasons = (NO_STEWARD if task.steward is None else None, next_run, reason)

@@ -51,8 +51,8 @@ def merge_logs(
         elif error.step != "run" and not any(error.run in line.text and line.level == "error" for line in lines):
             text = f"run {error.run}: attempt {error.attempt} of {error.step} {error.shard}".rstrip()
             entries.append(LogEntry(error.at, f"{text} failed: {error.reason}", "error"))  # its node has restarted
-    ends = [entry for entry in reversed(timeline) if " ended: " in entry.text]
-    starts = [entry for entry in reversed(timeline) if " ended: " not in entry.text]
+    ends = [entry for entry in reversed(timeline) if entry.kind == "end"]
+    starts = [entry for entry in reversed(timeline) if entry.kind != "end"]
     ordered = sorted([*starts, *entries, *ends], key=lambda entry: entry.at)  # within one millisecond, in this order
     return [*(LogEntry("", text, "warning") for text in warnings), *reversed(ordered)]
 
@@ -64,13 +64,9 @@ def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
         return msgspec.to_builtins(apply_spec_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)
 
     for index, command in list(enumerate(commands))[-MAX_ENTRIES:]:
-        text = (
-            COMMAND_TEXTS.get(command.kind)
-            or _describe_site_command(decode_command(command))
-            or _describe_change(get_spec_after(index), get_spec_after(index + 1))
-            or command.kind
-        )
-        yield LogEntry(format_timestamp(command.at_ms), text)
+        text = COMMAND_TEXTS.get(command.kind) or _describe_site_command(decode_command(command))
+        edit = "" if text else _describe_change(get_spec_after(index), get_spec_after(index + 1))
+        yield LogEntry(format_timestamp(command.at_ms), text or edit or command.kind, kind="edit" if edit else "")
 
 
 def _describe_site_command(command: Command | None) -> str:
@@ -115,4 +111,4 @@ def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
             for change in (*run.schema_changes, *run.warnings):
                 yield LogEntry(run.finished_at, f"run {run.id}: {change}", "warning")
             level = RUN_LEVELS.get(run.state, "warning" if changed or anomalies else "info")
-            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}", level)
+            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}", level, kind="end")

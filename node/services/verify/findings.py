@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, NotRequired, TypedDict
 
 from collect_node.plugin.data import FolderReport
+from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
@@ -185,7 +186,7 @@ def _choose_folder_remedy(kind: str, what: str, recollect: str) -> str:
         return f"collect cluster verify --repair writes it from the commit records, if they are whole; else {recollect}"
     if kind == "unchecked":
         return ""
-    if "not in the manifest" in what:
+    if what == UNLISTED_FILE:
         return "move it away: it is not part of the result"
     return f"put the file back from a backup, or {recollect}"
 

@@ -1,9 +1,9 @@
 """Decides what is wrong with a site, and what to do about it. All views, metrics and alerts use the result."""
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
+from collect_node.plugin.faults import convert_old_reason
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup
 from collect_node.schema.sites import Site, SiteProblem, SiteTask, TaskReport
@@ -12,8 +12,6 @@ from node.sites.main.catalog import SiteTaskEntry
 
 NEARLY_FULL = 0.8
 """The share of its buffer from which a site has a problem."""
-_LOG_RISK = re.compile(r"the (log|queue) of the source|the source keeps its log")
-"""Matches the warnings in which a site says what happens at its source while it does not collect."""
 _OFFLINE = "offline; check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
 
 
@@ -24,7 +22,7 @@ def find_problems(site: Site, reports: dict[str, TaskReport]) -> list[SiteProble
     problems = [SiteProblem(status="warning", text=text) for text in site.warnings]
     if site.state == "offline":
         problems.append(SiteProblem(status="offline", text=_OFFLINE))
-    problems += _check_buffer(site)
+    problems += _check_buffer(site, reports)
     for task in site.tasks:
         if (report := reports.get(task.task)) is not None:
             for status, text in _check_task(task, report, is_full=site.buffer_full):
@@ -37,10 +35,18 @@ def insert_name(text: str, site: str) -> str:
     return text.replace("--site SITE", f"--site {site}")
 
 
-def _check_buffer(site: Site) -> Iterator[SiteProblem]:
+def _find_log_risk(report: TaskReport) -> str:
+    return report.log_risk or next((text for text in report.warnings if convert_old_reason(text) == "log-risk"), "")
+
+
+def _check_buffer(site: Site, reports: dict[str, TaskReport]) -> Iterator[SiteProblem]:
     remedy = "restore the delivery, or raise upstream.buffer_size in the site's node.toml"
     if site.buffer_full:
-        risks = (f"{task.name}: {text}" for task in site.tasks for text in task.warnings if _LOG_RISK.match(text))
+        risks = (
+            f"{task.name}: {text}"
+            for task in site.tasks
+            if task.task in reports and (text := _find_log_risk(reports[task.task]))
+        )
         text = "; ".join(["the buffer is full, so collection has stopped", *risks, remedy])
         yield SiteProblem(status="buffer full", text=text)
     elif site.buffer_limit and site.buffer_bytes >= NEARLY_FULL * site.buffer_limit:
@@ -67,7 +73,7 @@ def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterato
         remedy = f"remove the cause, then run `collect task retry {name} --dead-letters {options}`"
         yield "dead letters", f"{name} has {format_count(task.dead_letters, 'dead letter')} at the site; {remedy}"
     for text in task.warnings:
-        if not (is_full and _LOG_RISK.match(text)):
+        if not (is_full and text == _find_log_risk(report)):
             yield "warning", f"{name}: {text}"
 
 

@@ -34,7 +34,7 @@ MAX_WORD = 64
 MAX_WARNINGS = 5
 MAX_SECRETS = 64
 MAX_NUMBER = 1 << 50
-_TEXT_FIELDS = frozenset({"error", "notice", "warnings"})
+_TEXT_FIELDS = frozenset({"error", "log_risk", "notice", "warnings"})
 
 S = TypeVar("S", bound=msgspec.Struct)
 log = get_logger(__name__)

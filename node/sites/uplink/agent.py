@@ -246,6 +246,7 @@ class UpstreamAgent:
                 and (risk := explain_log_risk(task, self._tasks.find_source(task.id), self._retentions))
             ):
                 report.warnings.append(risk)
+                report.log_risk = risk
                 self._log_risks[task.id] = risk
         self._report = SiteReport(
             version=self._host.version,

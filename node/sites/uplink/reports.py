@@ -11,11 +11,20 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 
 from collect_node.plugin import Source
-from collect_node.plugin.faults import CHANGES_LOST, FULL_REFRESH, Fault, convert_old_error
+from collect_node.plugin.faults import (
+    BELOW_CURSOR,
+    CHANGED_LATER,
+    CHANGES_LOST,
+    FULL_REFRESH,
+    OUTSIDE_RANGE,
+    UNFINISHED_LINE,
+    Fault,
+    convert_old_error,
+)
 from collect_node.plugin.remedies import Rerun
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
-from collect_node.schema.tasks import NO_NODE, QUARANTINED, ChangeTable, ErrorEntry, Task
+from collect_node.schema.tasks import QUARANTINED, ChangeTable, ErrorEntry, Task
 from node.execution.checks import rewinds
 from node.spec.units import format_duration
 from plugins.changes.stops import DELIVERY_CODE, MASK_KEY_CODE, UNMASKED_CODE
@@ -36,8 +45,6 @@ _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 """The path of a request may contain a cursor, or a field of a parent record."""
 _QUOTED = re.compile(r'".*"', re.DOTALL)
 """A query can make the database quote a value as if it were a name, for example with `card::regclass`."""
-_ROUTINE_DROP = re.compile(r"^not above the cursor$|^outside of the range$|run (reads|collects) it$")
-"""The reasons for which a source leaves out a record that belongs to another run."""
 _CAUSES = {
     "dead-letters": "too many records were rejected",
     "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
@@ -138,10 +145,10 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
     elif task.last_run == "failed":  # the next run has begun
         report.error = redact_error(task, "", task.last_error or "", task.last_fault)
         report.code = "failed"
-    elif (task.reason or "").startswith(NO_NODE):
+    elif task.reason_code == "no-node":
         report.code = "no-node"
         report.error = task.reason or ""
-    elif (task.reason or "").startswith(QUARANTINED):
+    elif task.reason_code == QUARANTINED:
         report.code = QUARANTINED
         report.error = f"it was paused, because it kept hanging or crashing; see {_format_command('why', task)} there"
     return report
@@ -155,7 +162,7 @@ def _list_warnings(task: Task) -> Iterator[str]:
             yield f"the last run has {format_count(count, 'warning')}; {where}"
         if run.records.changed_values:
             yield f"some values of the last run were not stored exactly; {where}"
-        if not all(map(_ROUTINE_DROP.search, run.records.dropped)):
+        if run.records.dropped.keys() - {BELOW_CURSOR, OUTSIDE_RANGE, UNFINISHED_LINE, CHANGED_LATER}:
             yield f"the source has left out some records of the last run; {where}"
 
 

@@ -51,6 +51,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.evolution import MAX_FIELDS
+from collect_node.plugin.faults import UNFINISHED_LINE
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
@@ -575,7 +576,7 @@ class FileSource(Source[FileOptionsT]):
                 and segment.input_file.is_plain
                 and await self._call_blocking(has_partial_line, segment.input_file, segment.end)
             ):
-                unfinished_line = Dropped("the last line has no end yet; the next run reads it", expected=True)
+                unfinished_line = Dropped(UNFINISHED_LINE, expected=True)
                 yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
 
     async def shutdown(self) -> None:

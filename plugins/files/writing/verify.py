@@ -14,8 +14,8 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Position
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import FolderReport
+from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plugin.tree import OutsideRoot
-from collect_node.plurals import format_count
 from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
@@ -124,8 +124,8 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     parts = [part for run in runs for part in run.parts]
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
     unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else ()
-    problems += [("part", name, "is in the folder and not in the manifest") for name in sorted(unlisted)]
     records = {run.run: run.records for run in runs if ALIAS_MARK not in run.run}
+    problems += [("part", name, UNLISTED_FILE) for name in sorted(unlisted)]
     size = sum(part.bytes for part in parts)
     return FolderReport(folder=folder, runs=records, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
 

@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import closing
 
+import aiohttp
 import msgspec
 import pytest
 
@@ -11,6 +12,7 @@ from collect_node import AsyncClient
 from collect_node.plugin import Permanent, TableError
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
+from collect_node.schema.tasks import Task
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
@@ -74,3 +76,22 @@ def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
     )
     expected = Fault(side="sink", plugin="sql", cause=OTHER_WRITER, remedies=(FULL_REFRESH, REPLACE_SINK))
     assert convert_old_error(text) == expected
+
+
+async def test_a_semicolon_in_a_name_does_not_begin_the_remedy(client: AsyncClient, node: RunningNode) -> None:
+    (node.root / "odd.csv").write_text("n\n1\n")
+    spec = {"source": {"plugin": "csv", "path": "odd.csv"}, "sink": {"plugin": "jsonl", "path": "odd"}}
+    result = await client.run(spec | {"transform": [{"plugin": "fields", "drop": ["a; odd name"]}]}, check=False)
+    assert "a; odd name" in str(result.error)
+    assert result.remedy
+    assert not result.remedy.startswith("odd name")
+
+
+async def test_a_reason_has_a_code_even_from_a_node_of_version_3(client: AsyncClient, node: RunningNode) -> None:
+    spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "placement": {"labels": {"zone": "none"}}}
+    task = await client.get_task((await client.submit_task(spec)).id)
+    answer = msgspec.to_builtins(task)
+    assert answer.pop("reason_code") == msgspec.convert(answer, Task).reason_code == "no-node"
+    for ref, status in ((task.id, 204), ("missing", 404)):
+        async with aiohttp.request("GET", f"{node.url}/v1/tasks/{ref}/diff?optional=true", headers=node.headers) as got:
+            assert got.status == status

@@ -112,7 +112,7 @@ export const renderStatus = (task, mesh) => {
   const isExplained = task.status === 'partial' && task.dead_letters > 0;
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = listWarnings(task).length;
-  const hasReason = task.reason && !task.reason.startsWith('last run ') && task.reason !== findRemark(task);
+  const hasReason = task.reason && task.reason_code !== 'last-run' && task.reason !== findRemark(task);
   return [
     h('div.badges', null,
       !isOutdated && !isExplained && state(task.status),

@@ -57,7 +57,7 @@ function renderNotices(task, why, comparison) {
 }
 
 function renderFailure(task, why) {
-  const isRetrying = task.state === 'running' && /\(attempt \d+\)/.test(task.reason);
+  const isRetrying = task.reason_code === 'retrying';
   const hasFailed = !isStreaming(task) && (task.last_run === 'failed' || task.last_error);
   if (!isRetrying && !hasFailed) return null;
   const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
@@ -83,8 +83,8 @@ function linkCulprit({ spec, tenant }, cause) {
 }
 
 function renderWaiting(task, why) {
-  const isStuck = task.reason?.startsWith('no node') || ['paused', 'pending'].includes(task.state);
-  const isHeld = task.state === 'running' && /^(waits|waiting|paused)/.test(task.reason ?? '');
+  const isStuck = task.reason_code === 'no-node' || ['paused', 'pending'].includes(task.state);
+  const isHeld = task.state === 'running' && task.reason_code === 'waiting';
   const reason = task.state === 'pending' ? why.reasons[0] : task.reason;
   return (isStuck || isHeld) && reason && h('p.notice.info', null, renderSentence(reason));
 }

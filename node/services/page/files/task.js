@@ -123,7 +123,7 @@ async function renderDefinition({ task: current }) {
   if (formatted.spec !== spec) formatted = { spec, toml: (await readDefinition(current)).toml };
   const { toml } = formatted;
   const log = await get(taskPath(current.id, 'log'));
-  const edits = log.filter(({ text }) => /^\S+ changed\b/.test(text));
+  const edits = log.filter(({ kind }) => kind === 'edit');
   const rows = edits.map(({ at, text }) => ({ key: at, cells: [localTime(at), capitalize(text)] }));
   const download = () => saveFile(`${current.name ?? current.id}.toml`, [toml]);
   return [

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from collect_node.plugin.faults import convert_old_reason
 from node.core.protocol.jobs import WORKER_DIED
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
 from tests.node.core.scheduling.test_run_takeover import fail_over
@@ -21,7 +22,8 @@ def crash_next_job(desks: list[CoreHarness], task: str, state: str = "failed", *
 
 
 def is_quarantined(desk: CoreHarness, task: str) -> bool:
-    state, reason = desk.get_reader(task).get_state()
+    state, reason, code = desk.get_reader(task).get_state()
+    assert code == convert_old_reason(reason or "")
     return state == "paused" and (reason or "").startswith("quarantined: ") and "SIGSEGV" in (reason or "")
 
 
