@@ -2,8 +2,10 @@
 
 import re
 
+import asyncpg
 import pytest
 
+from collect_node.plugin.faults import WAITING, Fault
 from tests.integration.test_empty_input import Job, run_sqlite
 from tests.integration.test_mirror_rows import follow_shop, job, mirror_into, node, root
 from tests.plugins.databases import ScratchDatabase
@@ -81,3 +83,19 @@ async def test_changes_behind_the_own_publication_lead_to_a_load(job: Job, sourc
     alter = f"ALTER PUBLICATION {publication['pubname']} SET"
     script = f"{alter} (publish = 'insert'); DELETE FROM other; {alter} (publish = 'insert, update, delete, truncate')"
     assert await list_loaded_tables(job, source, script) == {"host", "guest", "other"}
+
+
+async def test_a_locked_new_table_is_marked_as_waiting(job: Job, source: ScratchDatabase) -> None:
+    """A migration waits for such a table, and ends for any other stopped one."""
+    create_tables(source, "first")
+    await job.submit(follow_shop(source), mirror_into(job), mode="incremental")
+    create_tables(source, "locked")
+    holder = await asyncpg.connect(source.url)
+    try:
+        await holder.execute("BEGIN; LOCK TABLE locked IN SHARE MODE")
+        await job.run()
+    finally:
+        await holder.close()
+    changes = (await job.client.get_task(job.name)).changes
+    assert changes is not None
+    assert [table.fault for table in changes.tables] == [Fault(cause=WAITING)]

@@ -80,7 +80,7 @@ def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
 
 async def test_a_semicolon_in_a_name_does_not_begin_the_remedy(client: AsyncClient, node: RunningNode) -> None:
     (node.root / "odd.csv").write_text("n\n1\n")
-    spec = {"source": {"plugin": "csv", "path": "odd.csv"}, "sink": {"plugin": "jsonl", "path": "odd"}}
+    spec = {"name": "odd", "source": {"plugin": "csv", "path": "odd.csv"}, "sink": {"plugin": "jsonl", "path": "odd"}}
     result = await client.run(spec | {"transform": [{"plugin": "fields", "drop": ["a; odd name"]}]}, check=False)
     assert "a; odd name" in str(result.error)
     assert result.remedy
