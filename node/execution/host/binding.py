@@ -166,19 +166,19 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
     """
     hint = suggest_name(use.name, [name for name in fields if name not in _MARKERS])
     if use.step == SINK:
-        message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
+        message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms"
     else:
-        message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
+        message = f"{use.option} names {use.name!r}, but {place} such field"
     if use.step != SINK and use.name in _MARKERS:
-        message += " The fields of a change are added after the transforms"
-        return Permanent(message, code="field", fault=Fault(column=use.name))
+        hint += " The fields of a change are added after the transforms"
+        return Permanent(message, code="field", remedy=hint, fault=Fault(column=use.name))
     if use.option in _EXPRESSION_OPTIONS:
-        message += f" If you mean a text, put it in single quotes: '{use.name}'."
+        hint += f" If you mean a text, put it in single quotes: '{use.name}'."
     if use.option in _EXPRESSION_OPTIONS and stream:  # `optional` would let a filter drop all rows of the table
-        message += " If it is meant for other tables, choose them with --table, or put it under their [streams.NAME]"
+        hint += " If it is meant for other tables, choose them with --table, or put it under their [streams.NAME]"
     elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
-        message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
-    return Permanent(message, code="field", fault=Fault(column=use.name))
+        hint += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
+    return Permanent(message, code="field", remedy=hint, fault=Fault(column=use.name))
 
 
 class NameBinder:
