@@ -16,6 +16,7 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.data import FolderReport
 from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plugin.tree import OutsideRoot
+from collect_node.plurals import format_count
 from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
