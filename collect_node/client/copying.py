@@ -107,7 +107,7 @@ def copy(
         accept_new: Copy the new tables and columns that a mask holds back.
         reload: Load all rows again by key, and keep the other rows of the copy.
         save: Copy nothing, but write this task file for a mesh.
-        yes: Replace data that this copy did not write, and drop rows that the source may no longer have.
+        yes: Answer yes to every question, such as that of `full_refresh`. It never changes the write mode.
         timeout: Stop the copy after this many seconds.
         check: With False, a failed or partial result is returned, instead of raising CopyFailed.
         progress: Let the command write to standard error, where it draws progress bars if that is a terminal.

@@ -192,7 +192,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await tab.wait_for_text("already has rows in orders (about 1 row).")
     await review(tab, "new-occupied")
     await execute(warehouse, "DROP TABLE orders")
-    await tab.click("Continue anyway")
+    await tab.click("Update them by key")
     await mask_columns(tab)
     await tab.page.get_by_label("Continuously").check()
     await tab.page.locator(".remedies pre", has_text="ALTER SYSTEM SET wal_level = logical;").wait_for()
@@ -204,6 +204,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await tab.wait_for_text('schedule = "0 6 29 2 *"')
     await review(tab, "new-start")
     shown = tomllib.loads(await tab.page.inner_text(".toml pre"))
+    assert shown["sink"]["mode"] == "upsert"
     await start_task(tab, shown["name"])
 
     assert await wait_for_runs(site.client, "shop-to-warehouse", 1) == ["succeeded"]

@@ -288,7 +288,8 @@ function describePath({ engine, plugin, info }, role, isConnected) {
 
 /** Describe the keys that a task may give any sink, besides the options of its plugin. */
 function describeWriting({ modes }) {
-  const mode = { enum: modes, title: 'Write mode', description: 'By default it follows from how the task runs.' };
+  const description = 'What a run does with the rows that are there. By default it follows from how the task runs.';
+  const mode = { enum: modes, title: 'Write mode', description };
   const key = {
     type: 'array',
     items: { type: 'string' },

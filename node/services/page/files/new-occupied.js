@@ -8,6 +8,7 @@ import { count, number } from './show.js';
 
 const ADDRESS_OPTIONS = ['plugin', 'connection', 'url', 'password', 'tls', 'path', 'engine', 'schema'];
 const NAMED_TABLES = 8;
+const ADDING_MODES = { append: 'Append to them', upsert: 'Update them by key' };
 
 /** List the tables of a sink by reading it as a source. One that cannot be read, such as a new file, has none. */
 async function listTables(sink, plugins) {
@@ -26,13 +27,13 @@ export async function refuseOccupiedTables({ draft, plugins }) {
   const { sink } = buildTask(draft);
   const written = listWrittenTables(draft);
   const place = JSON.stringify([sink, written]);
-  if (written.length === 0 || ['append', 'upsert'].includes(sink.mode) || draft.sink.acceptedPlace === place) return;
+  if (written.length === 0 || sink.mode in ADDING_MODES || sink.key || draft.sink.acceptedPlace === place) return;
   const tables = await listTables(sink, plugins);
   const occupied = tables.filter(({ name, records }) => records > 0 && written.includes(name));
   if (occupied.length > 0) throw Object.assign(new Problem({ status: 409 }), { occupied, place });
 }
 
-/** Draw a refusal of `refuseOccupiedTables`, with a button that goes on. Returns null for any other problem. */
+/** Draw a refusal of `refuseOccupiedTables`, with the write modes to choose from. Returns null for any other problem. */
 export function drawOccupiedTables({ occupied, place }, endpoint) {
   if (!occupied) return null;
   const noun = endpoint.entry.tableOption;
@@ -42,11 +43,19 @@ export function drawOccupiedTables({ occupied, place }, endpoint) {
     endpoint.acceptedPlace = place;
     target.form.requestSubmit();
   };
+  const drawMode = (mode) => {
+    const choose = ({ target }) => {
+      endpoint.options.mode = mode;
+      target.form.requestSubmit();
+    };
+    return h('button', { type: 'button', onclick: choose }, ADDING_MODES[mode]);
+  };
+  const modes = endpoint.entry.info.modes.filter((mode) => mode in ADDING_MODES);
   return [
     h('div.notice', { role: 'alert' },
       h('p', null, h('strong', null, `The destination already has rows in ${named.join(', ')}${more}.`)),
       h('p', null, 'A full copy fails rather than delete rows that it has not written. A task with a cursor, or a '
         + `continuous one, may overwrite rows with the same key. To keep them apart, choose another ${noun} name.`)),
-    h('div.actions', null, h('button', { type: 'button', onclick: accept }, 'Continue anyway')),
+    h('div.actions', null, modes.map(drawMode), h('button', { type: 'button', onclick: accept }, 'Continue anyway')),
   ];
 }
