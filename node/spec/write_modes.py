@@ -46,7 +46,7 @@ class Decision(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Write:
+class PlannedWrite:
     """What a run is about to do to one destination.
 
     Attributes:
@@ -68,7 +68,7 @@ class Write:
     is_blocked: bool = False
 
 
-def decide_write(write: Write) -> Decision:
+def decide_write(write: PlannedWrite) -> Decision:
     """Return the answer of the first rule that applies."""
     drops_rows = write.refreshes or write.mode == "replace"
     rules = (
@@ -86,7 +86,7 @@ def decide_write(write: Write) -> Decision:
     return next((decision for applies, decision in rules if applies), Decision.GO_ON)
 
 
-def describe_question(write: Write) -> str:
+def describe_question(write: PlannedWrite) -> str:
     """Say what the job would do, to follow the word "would". Returns "" if there is nothing to ask."""
     verb = {"replace": "replace", "append": "add to", "upsert": "update by key"}[write.mode]
     effects = {

@@ -25,7 +25,7 @@ from node.spec.streams import bind_transform, list_all_transforms
 from node.spec.write_modes import (
     Content,
     Decision,
-    Write,
+    PlannedWrite,
     decide_write,
     describe_question,
     find_stated_mode,
@@ -130,19 +130,19 @@ class Destinations:
             for (effect, remedy), rows in questions.items()
         ]
 
-    def _list_writes(self, streams: Sequence[InspectedStream]) -> list[tuple[InspectedSink, Write]]:
+    def _list_writes(self, streams: Sequence[InspectedStream]) -> list[tuple[InspectedSink, PlannedWrite]]:
         return [
             (sink, self._describe_write(sink, find_stated_mode(self.job.task.spec, stream.name, index)))
             for stream in streams
             for index, sink in enumerate(stream.sinks)
         ]
 
-    def _describe_write(self, sink: InspectedSink, stated_mode: str) -> Write:
+    def _describe_write(self, sink: InspectedSink, stated_mode: str) -> PlannedWrite:
         continues = sink.has_cursor and not (self.replaces or _find_unbuilt_file(self.job, sink))
         content = self._judge_content(sink, continues=continues)
         is_incremental = self.job.task.spec.mode == "incremental"
         drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
-        return Write(
+        return PlannedWrite(
             mode=sink.mode,
             is_stated=sink.mode == stated_mode,
             content=content,
@@ -178,7 +178,7 @@ class Destinations:
             return "they were copied with other transforms, and may show the fields that this copy hides"
         return self.obstacle
 
-    def _offer_remedy(self, sink: InspectedSink, write: Write) -> str | None:
+    def _offer_remedy(self, sink: InspectedSink, write: PlannedWrite) -> str | None:
         if self._follows:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
         modes = {

@@ -48,7 +48,7 @@ from node.spec.effective import decode_spec, deletes_rows
 from node.spec.endpoints import describe_endpoint
 from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
-from node.spec.write_modes import Content, Write, describe_question, find_stated_mode, hash_filter
+from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.tables.names import list_matching_patterns
@@ -344,14 +344,14 @@ class TaskLosses:
             return []
         known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns or ["*"])
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
-        asked: dict[Write, list[StreamDetail]] = {}
+        asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
         for stream in known:
             restarts = stream.name in restarted
             content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
             stated = {find_stated_mode(after, stream.name, index) for index in range(len(after.sink))}
             writes = [
-                Write(
+                PlannedWrite(
                     mode=self._get_write_mode(stream, index),
                     is_stated=stated == {self._get_write_mode(stream, index)},
                     content=content,
@@ -389,7 +389,7 @@ class TaskLosses:
         is_filtered = is_in_place and hash_filter(after) not in ("", hash_filter(before))
         return Content.OTHER_FILTER if is_filtered and not is_reload else Content.OWN_COPY
 
-    def _describe_loss(self, write: Write, chosen: Sequence[StreamDetail], after: TaskSpec) -> Loss:
+    def _describe_loss(self, write: PlannedWrite, chosen: Sequence[StreamDetail], after: TaskSpec) -> Loss:
         effect = describe_question(write)
         alternative = self._offer_reload(after) if write.content is Content.HISTORY else None
         if write.content is Content.FOREIGN:
