@@ -57,6 +57,8 @@ from state.facts import (
     split_shard_key,
 )
 
+TAKEOVER = "takeover"
+"""In the id of the run with which a task continues a `collect copy`."""
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
 _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded": 4}
 
@@ -275,8 +277,11 @@ def _merge_overrides(before: dict[str, Any] | None, changes: dict[str, Any] | No
 
 
 def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: CommandFact) -> None:
-    """Add the run, by the hash of its request's key: a repeat through another node is the same run."""
-    key_hash = command.run.rpartition("-")[2]
+    """Add the run, by the hash of its request's key: a repeat through another node is the same run.
+
+    A takeover has the hash of the run whose place it takes, so that a client which waits for that run finds it.
+    """
+    key_hash = command.run.rpartition("-")[2] + TAKEOVER * (TAKEOVER in command.run)
     known = requests.get(key_hash)
     if known is None or (fact.revision, command.run) < (known.revision, known.run):
         fields = msgspec.structs.asdict(command)

@@ -305,8 +305,9 @@ class TaskReader:
 
     def find_run(self, name: str) -> Run | None:
         """Describe a run, even one that was requested and has not begun. None if it is unknown, or no longer kept."""
-        request = next((request for request in self.desired.requests if is_same_run(request.run, name)), None)
-        if request is not None and not self.has_run(name):
+        same = [request for request in self.desired.requests if is_same_run(request.run, name)]
+        request = min(same, key=lambda request: request.run in self.desired.abandoned, default=None)
+        if request is not None and (name in self.desired.abandoned or not self.has_run(name)):
             name = request.run
         while successor := find_successor(self.facts, name):
             name = successor

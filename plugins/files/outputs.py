@@ -2,22 +2,13 @@
 
 from pathlib import Path
 
-import msgspec
-
-from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX, FolderOwner
+from plugins.files.writing.commits import WORK_SUFFIX
 from plugins.files.writing.manifest import MANIFEST_FILE
 
-__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "adopt_single_file", "locate_parts"]
+__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "locate_parts"]
 
 NO_PARTS = "no-parts"
 """The code of the error for a manifest without files, which an empty table of JSON Lines has."""
-
-
-def adopt_single_file(file: Path, task: str) -> None:
-    """Let the task with this id replace a local file that it has not written. Raises OSError."""
-    folder = locate_parts(file)
-    folder.mkdir()
-    (folder / OWNER_FILE).write_bytes(msgspec.json.encode(FolderOwner(task=task)))
 
 
 def locate_parts(file: Path) -> Path:

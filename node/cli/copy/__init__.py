@@ -5,7 +5,6 @@ session       one call: its questions, its signals and its exit code
 arguments     turns the arguments into a task, and writes it as a task file
 logins        the caller's passwords for a task file, and the prompt
 saving        adapts a task to a mesh, and lists what the mesh needs for it
-receipts      what a copy leaves, so that a task can continue it
 job           a checked task, its state folder and its locks
 files         local files: standard input and output, and the single file that a copy produces
 folders       recognises the folders that a copy has written

@@ -26,9 +26,7 @@ from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.errors import READ_ONLY
-from collect_node.schema.backup import TaskHistory
 from collect_node.schema.copy import CopyResult
-from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
@@ -46,7 +44,6 @@ from node.cli.copy.job import (
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.notes import select_new_notes
 from node.cli.copy.private_node import ATTEMPTS, PrivateNode
-from node.cli.copy.receipts import Receipt, write_receipt
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
@@ -61,13 +58,13 @@ from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
+from node.execution.jobs.restoring import summarize_streams
 from node.files import CannotStart
 from node.problems import Refused
-from node.services.tasks.restoring import summarize_streams
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec, deletes_rows
 from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
-from node.spec.write_modes import Content, Decision, hash_filter
+from node.spec.write_modes import Decision, hash_filter
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
 from plugins.concurrency import wait_for_event
@@ -189,7 +186,7 @@ class Copier:
                 with contextlib.suppress(_Overtaken):
                     return await self._copy_streams()
         finally:
-            await self._close_node()
+            await self._node.close()
             if self._run and (not self._keeps_state or self._is_abandoned):
                 await self._discard_staged_rows()
             if not self._keeps_state:
@@ -215,8 +212,8 @@ class Copier:
             sink.has_cursor = self._is_own(sink)
         await self._prepare_run()
         self._has_begun = True
-        if self._job.adds_records:  # the history of the last call is out of date, even if this one is killed
-            self._store_receipt(None)
+        self._job.name_mark.parent.mkdir(exist_ok=True)
+        self._job.name_mark.touch()
         had_state = self._keeps_state
         self._keeps_state = True
         self._node.start_scheduling()
@@ -236,38 +233,6 @@ class Copier:
         self._run = self._run if code else ""
         self._finish_run(task, code)
         await self._note_differences(task)
-
-    async def _close_node(self) -> None:
-        """Stop the node, and leave its history if a task could continue from it."""
-        ledger = None
-        try:
-            if self._has_begun and self._job.receipt and self._can_hand_over(self._node.open_task().describe_task()):
-                ledger = self._node.load_ledger()
-        finally:
-            await self._node.close()
-        if ledger is not None:
-            with contextlib.suppress(OSError):  # the copy itself is complete
-                self._store_receipt(self._node.export_history(ledger))
-
-    def _can_hand_over(self, task: Task) -> bool:
-        return task.state in (TERMINAL if self._job.adds_records else ("succeeded", "partial"))
-
-    def _store_receipt(self, history: TaskHistory | None) -> None:
-        job = self._job
-        if job.receipt is None:
-            return
-        reloads = bool(job.task.spec.source.get("temporary_slot"))
-        replaces = reloads and not get_traits(job.task.spec.sink[0]).is_file  # a folder keeps its history
-        dropped = tuple(describe_sink(sink.table) for sink in self._list_sinks() if replaces and sink.keeps_rows)
-        receipt = Receipt(
-            folder=str(job.folder),
-            history=history,
-            reloads=reloads,
-            losses=[Loss(effect=f"the task would replace {Content.HISTORY}", tables=dropped)] if dropped else [],
-            single_files=[(str(work), str(target)) for work, target in job.list_single_files()],
-            origin=job.qualify_origin(job.origin),
-        )
-        write_receipt(job.receipt, receipt)
 
     # ---- before the run
 
@@ -387,8 +352,11 @@ class Copier:
         """A task that continues the bookmarks of a command leaves them in the sink, with its own identity."""
         name = self._job.task.name
         for sink in () if self._options.full_refresh else self._list_sinks():
-            is_task = sink.identity and not sink.identity.is_command
-            if is_task and sink.content.history.bookmarks and sink.content.has_records:
+            identity = sink.identity
+            if identity is None or identity.is_command or not sink.content.has_records:
+                continue
+            is_current = identity.row_filter is not None  # version 3.0.0 does not tell tasks from commands
+            if sink.content.history.bookmarks or (self._is_incremental and identity.run and is_current):
                 raise CopyFailed(
                     f"the task {name} has taken over {describe_sink(sink.table)}; `collect run {name}` runs it. To use "
                     "this command again, delete that task, and add --full-refresh, which loads all rows again",

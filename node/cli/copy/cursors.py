@@ -5,26 +5,23 @@ an interrupted run. Otherwise it is discarded, and restored from them.
 """
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin.ordering import advance_cursor
 from collect_node.schema.tasks import TERMINAL
 from node.cli.copy.destinations import is_expendable
 from node.cli.copy.job import CopyJob
-from node.core.protocol.jobs import BookmarkDraft, Job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.execution.host.binding import ONLY_STREAM
 from node.execution.jobs.inspection import InspectedStream
-from node.execution.jobs.planning import continues_stream
+from node.execution.jobs.restoring import rename_saved_names
 from node.execution.pipeline.bookmarks import SavedState, select_fields, select_names
-from node.services.tasks.restoring import rename_saved_names
 from state import merge
-from state.facts import BoundNames, Fields, merge_fields
+from state.facts import BoundNames, Fields
 
 
 class FolderState:
@@ -118,32 +115,3 @@ def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool
             )
         names = names.add(saved)
     return names
-
-
-def attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskReader) -> Job:
-    """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
-    name = job.stream.name if job.stream else ""
-    run = reader.live_run
-    if job.key.kind != "publish":
-        return replace(job, bookmarks={**drafts})
-    if run is None or name not in drafts:
-        return job
-    if streams := run.stream_runs:
-        cursor = streams.compute_cursor(name)
-        planned = streams.plans[name]
-        state = (streams.states or {}).get(name)
-        notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
-        cursor = planned.cursor if cursor is None else cursor
-    else:
-        cursor = advance_cursor(job.cursor, (shard.max_cursor for shard in run.shards.values()))
-        plan = merge.pick_plan(reader.facts.runs[run.name])
-        notes = merge.merge_source_state(reader.facts, run.generation, reader.desired.cursor_revision)
-        notes |= plan.notes if plan else {}
-    totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
-    return replace(
-        job,
-        bookmarks={name: replace(drafts[name], cursor=cursor, notes=notes)},
-        run_names=select_names((run.bound_names or BoundNames()).add(totals.names), name),
-        known=merge_fields(job.known, totals.fields),
-        related=tuple(attach_drafts(other, drafts, reader) for other in job.related),
-    )

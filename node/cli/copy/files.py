@@ -24,7 +24,7 @@ from collect_node.platform.paths import require_valid_name, to_native_path, to_p
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
-from plugins.files.outputs import WORK_SUFFIX, adopt_single_file, locate_parts
+from plugins.files.outputs import WORK_SUFFIX
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
 from plugins.tables.names import INTERNAL_PREFIX
@@ -197,20 +197,6 @@ def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is
     )
     replace_path(work, target)
     sync_folder(target.parent)
-
-
-def hand_over_file(work: Path, target: Path, *, origin: str, task: str) -> None:
-    """Let the task with this id write a single file, unless somebody else has changed it. Raises OSError.
-
-    A node keeps the parts of the file in a hidden folder next to it. A full copy has kept none.
-    """
-    if locate_parts(target).exists() or is_foreign_file(target, origin):
-        return
-    if locate_parts(work).is_dir():
-        locate_parts(work).rename(locate_parts(target))
-    elif target.exists():
-        adopt_single_file(target, task)
-    shutil.rmtree(work.parent, ignore_errors=True)
 
 
 def detect_member_format(address: str) -> str:

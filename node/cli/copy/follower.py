@@ -28,8 +28,8 @@ from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
+from node.execution.jobs.restoring import summarize_log
 from node.execution.jobs.saved_logs import SavedLog
-from node.services.tasks.restoring import summarize_log
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
@@ -215,9 +215,6 @@ class Follower(Copier):
         source = self._job.task.spec.source
         has_slot = self._registry.format_release(source)
         return bool(has_slot) and not self._has_temporary_slot
-
-    def _can_hand_over(self, task: Task) -> bool:  # noqa: ARG002 -- its run has no end
-        return True
 
     @property
     def _loaded_mark(self) -> Path:

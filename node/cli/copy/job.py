@@ -22,7 +22,6 @@ from node.cli.copy import files
 from node.cli.copy.arguments import DraftTask, Table, find_default_schema
 from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
-from node.cli.copy.receipts import DEFINING_KEYS, locate_receipt
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
 from node.cli.failures import CommandError, UsageError
@@ -36,7 +35,6 @@ from node.files import CannotStart, OutdatedDirectory, require_directory_format
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
-from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
@@ -82,7 +80,7 @@ class CopyJob:
     """`folder`: its state. `origin`: a digest of what it reads. `spool`: the folder for its standard output, if any.
 
     `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
-    `channel`: see `CopyArguments`. `definition`: a digest of all that decides which rows the sinks hold.
+    `channel`: see `CopyArguments`.
     `is_embedded`: it is a step of another command, which reports the result. `states_mode`: the user has given a sink
     a mode or a key. The checked task omits a mode that is its default. `is_named`: the user has chosen its name.
     """
@@ -96,17 +94,14 @@ class CopyJob:
     scratch: Path
     letters_file: Path
     channel: int | None
-    definition: str
     is_embedded: bool = False
     states_mode: bool = False
     is_named: bool = False
 
     @property
-    def receipt(self) -> Path | None:
-        """The file through which a task can continue this copy; None if no node could run it."""
-        if self.spool or self.is_piped or self.channel or self.is_embedded or self.task.spec.limit is not None:
-            return None
-        return locate_receipt(self.task.name, self.definition)
+    def name_mark(self) -> Path:
+        """An empty file that tells `--save` that a sink may know the copy by its present name."""
+        return files.locate_state_folder() / "names" / str(self.task.name)
 
     @property
     def other_origin(self) -> str:
@@ -176,7 +171,6 @@ def prepare_jobs(
             channel=channel,
             states_mode=states_mode,
             is_named="name" in draft.table and not draft.has_default_name,
-            definition=_hash_definition(task, registry, list_digests(config.exec, table)),
         )
         for task in _check_task(table, draft, config, registry)
     ]
@@ -223,21 +217,6 @@ def _describe_account(endpoint: Table) -> list[object]:
     """
     user = re.findall(r"://([^/:@]*)[^/]*@", str(endpoint.get("url")))
     return [user, *(endpoint.get(option) for option in ("headers", "auth", "snapshot"))]
-
-
-def _hash_definition(task: CheckedSpec, registry: Registry, digests: object) -> str:
-    """Digest the task without the way in which it connects. So a connection can take the place of its URL."""
-
-    def reduce_table(role: str, table: Table) -> object:
-        options = drop_operational_options(registry.find_plugin(role, table["plugin"]), table)
-        kept = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, "temporary_slot")}
-        return kept, locate_endpoint(table)
-
-    spec = task.spec
-    definition = {key: getattr(spec, key) for key in DEFINING_KEYS}
-    definition["source"] = reduce_table("source", spec.source)
-    definition["sink"] = [reduce_table("sink", table) for table in spec.sink]
-    return files.hash_value([definition, digests])
 
 
 def _name_folder(folder: Path, table: Table, task: CheckedSpec) -> Path:

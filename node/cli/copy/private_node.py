@@ -15,16 +15,15 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin.faults import WAITING
-from collect_node.schema.backup import TaskHistory
+from collect_node.plugin.ordering import advance_cursor
 from gossip.member import Member, MemberState
 from node.calls import handles
-from node.cli.copy.cursors import attach_drafts
 from node.cli.copy.files import shorten_paths
 from node.clock import read_boottime
 from node.config.config import Config
 from node.core import user_facts
 from node.core.protocol.effects import Notice
-from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey, JobReport
+from node.core.protocol.jobs import PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
@@ -32,9 +31,11 @@ from node.execution.host.roots import build_roots
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
+from node.execution.jobs.planning import continues_stream
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.jobs.small_streams import GROUP_EVENT
 from node.execution.jobs.trial import build_trial_job
+from node.execution.pipeline.bookmarks import select_names
 from node.files import DataDirectory
 from node.local_node import LocalNode
 from node.membership.bootstrap import StartDecision
@@ -43,16 +44,14 @@ from node.runtime.task_logs import TaskLogs
 from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.tasks.dead_letters import LetterWrites
-from node.services.tasks.restoring import build_summary_writes
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from state import merge
 from state.commands import Command
-from state.facts import RunSummary
-from state.ledger import Ledger
-from state.storage.archive import compress_facts
+from state.facts import BoundNames, RunSummary, merge_fields
 
 if TYPE_CHECKING:
     from node.membership.membership import Membership
@@ -190,7 +189,7 @@ class PrivateNode(LocalNode):
     def keep_bookmarks(self, streams: Sequence[InspectedStream]) -> None:
         """Let the runs leave a bookmark for each of these streams that can have one."""
         if drafts := {stream.name: stream.draft for stream in streams if stream.draft}:
-            self._runner.complete_job = lambda job: attach_drafts(job, drafts, self.open_task())
+            self._runner.complete_job = lambda job: _attach_drafts(job, drafts, self.open_task())
 
     def start_scheduling(self) -> None:
         self.health.synced = True
@@ -232,7 +231,7 @@ class PrivateNode(LocalNode):
         """
         if (reader := self.find_task()) is None or reader.group.checkpoint_key:
             return False
-        self.load_ledger()  # it may be archived
+        self.driver.compactor.restore_batch(self._submission.slot, self._submission.batch)  # it may be archived
         group = reader.group
         submission = replace(self._submission, specs=[reader.raw_spec], content=group.content)
         await self._write_submit(submission, group.roots, group.created_ms)
@@ -258,19 +257,39 @@ class PrivateNode(LocalNode):
         self.health.require_disk_room()
         self.driver.compactor.restore_batch(task.slot, task.batch)
         facts = self._store.build_facts(
-            task, list(commands), uuid.uuid4().hex, after=self.saved_log.revision if self.saved_log else 0
+            task, list(commands), uuid.uuid4().hex, restored, after=self.saved_log.revision if self.saved_log else 0
         )
-        facts += build_summary_writes(self.open_task(), restored) if restored else []
         await self._store.write_facts(task.slot, facts, durability=1)
 
     async def close(self) -> None:
         """Let the running shards commit, then stop the workers."""
         await self._exit_stack.aclose()
 
-    def load_ledger(self) -> Ledger:
-        """Return the facts of the task. They stay readable after `close`, which may add to them."""
-        self.driver.compactor.restore_batch(self._submission.slot, self._submission.batch)
-        return self.core.replicator.ensure_ledger(self._submission.slot)
 
-    def export_history(self, ledger: Ledger) -> TaskHistory:
-        return TaskHistory.from_bytes(self._task_id, compress_facts(list(ledger.iter_facts())))
+def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskReader) -> Job:
+    """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
+    name = job.stream.name if job.stream else ""
+    run = reader.live_run
+    if job.key.kind != "publish":
+        return replace(job, bookmarks={**drafts})
+    if run is None or name not in drafts:
+        return job
+    if streams := run.stream_runs:
+        cursor = streams.compute_cursor(name)
+        planned = streams.plans[name]
+        state = (streams.states or {}).get(name)
+        notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
+        cursor = planned.cursor if cursor is None else cursor
+    else:
+        cursor = advance_cursor(job.cursor, (shard.max_cursor for shard in run.shards.values()))
+        plan = merge.pick_plan(reader.facts.runs[run.name])
+        notes = merge.merge_source_state(reader.facts, run.generation, reader.desired.cursor_revision)
+        notes |= plan.notes if plan else {}
+    totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
+    return replace(
+        job,
+        bookmarks={name: replace(drafts[name], cursor=cursor, notes=notes)},
+        run_names=select_names((run.bound_names or BoundNames()).add(totals.names), name),
+        known=merge_fields(job.known, totals.fields),
+        related=tuple(_attach_drafts(other, drafts, reader) for other in job.related),
+    )

@@ -11,7 +11,7 @@ from pathlib import Path
 from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
 from node.cli.copy.arguments import DraftTask, to_task_name
-from node.cli.copy.receipts import Receipt
+from node.cli.copy.job import CopyJob
 from node.cli.failures import UsageError
 from node.cli.hosts import find_host, list_private_addresses
 from node.cli.local_connections import read_local_connections
@@ -19,6 +19,8 @@ from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
+from plugins.files.outputs import locate_parts
+from plugins.registry import Registry
 from plugins.traits import get_traits
 
 CONNECTION_HINT = (
@@ -47,12 +49,10 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
     return roots
 
 
-def list_mesh_steps(
-    draft: DraftTask, roots: dict[str, Path], file: Path, receipt: Receipt | None, *, is_renamed: bool
-) -> list[str]:
+def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeover: list[str]) -> list[str]:
     """List what the user must do before the task runs on a mesh. Tables with a connection lose its address.
 
-    `receipt`: that of the copy which the task continues. `is_renamed`: the copy has run, but under another name.
+    `takeover`: the result of `list_takeover_steps`, if the command has run.
     """
     steps = []
     private_hosts: dict[str, list[str]] = {}
@@ -84,28 +84,39 @@ def list_mesh_steps(
         steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
-    if is_renamed:
-        steps.append(
-            "Another task file here has the name by which the sink knows this copy. So load the sink again under the "
-            f"new name: repeat the command with --set name={draft.table['name']}, and without --save"
-        )
-    elif receipt and not receipt.mesh and "path" in draft.table["sink"] and "://" not in draft.table["sink"]["path"]:
-        steps.append("If the node is on another host, first copy the sink there, including its hidden files")
-    steps += _list_submit_steps(draft, file, receipt)
+    steps += [*takeover, *_list_submit_steps(draft, file)]
     return [*(f"  - {step}" for step in dict.fromkeys(steps)), *([CONNECTION_HINT] if private_hosts else [])]
 
 
-def _list_submit_steps(draft: DraftTask, file: Path, receipt: Receipt | None) -> list[str]:
-    quoted = shlex.quote(str(file))
-    command = f"collect submit {quoted}"
-    if receipt and receipt.mesh:
-        return [f"The task at {receipt.mesh} continues this copy already. Update it: collect task apply {quoted}"]
-    submit = f"Submit it: {command}"
-    if receipt:
-        effect = "continues where the command ended"
-        if receipt.reloads:
-            effect = "loads all tables again, because the command ran without --keep-slot"
-        submit = f"Stop using the command. Submit the task as this user on this host, and it {effect}: {command}"
+def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str]:
+    """Say what becomes of the rows that the command has copied. `name`: that of the task."""
+    from node.execution.jobs.source_identity import can_keep_bookmarks  # it imports the node
+
+    spec = job.task.spec
+    if name != job.task.name:
+        return [
+            (
+                "Another task file here has the name by which the sink knows this copy. So load the sink again under "
+                f"the new name: repeat the command with --set name={name}, and without --save"
+            )
+        ]
+    steps = []
+    for work, target in job.list_single_files():
+        if not locate_parts(work).is_dir():
+            return [f"Move {target} away, because a task replaces only a file that it has written"] * target.exists()
+        steps.append(f"Give the task the parts of the file: move {locate_parts(work)} to {locate_parts(target)}")
+    if "://" not in spec.sink[0].get("path", "://"):
+        steps.append("If the node is on another host, first copy the sink there, including its hidden files")
+    effect = "continues where the command ended"
+    if spec.source.get("temporary_slot"):
+        effect = "loads all tables again, because the command ran without --keep-slot"
+    elif not (can_keep_bookmarks(spec, registry) or registry.get_source(spec.source["plugin"]).captures_changes):
+        effect = "starts from the beginning, because the sink does not have the state of this copy"
+    return [*steps, f"Stop using the command. The task {effect}"]
+
+
+def _list_submit_steps(draft: DraftTask, file: Path) -> list[str]:
+    submit = f"Submit it: collect submit {shlex.quote(str(file))}"
     if draft.table.keys() & {"schedule", "after"}:
         return [submit, f"Start a run now: collect run {draft.table['name']} --wait"]
     if draft.table["source"].get("idle_timeout") == "never":

@@ -44,10 +44,9 @@ from node.cli.copy.messages import (
     CopyFailed,
     format_message,
 )
-from node.cli.copy.receipts import note_saved_task, read_receipt
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
-from node.cli.copy.saving import choose_task_name, list_mesh_steps, relate_paths
+from node.cli.copy.saving import choose_task_name, list_mesh_steps, list_takeover_steps, relate_paths
 from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.cli.inputs import confirm_losses
@@ -345,8 +344,6 @@ def _run_jobs(
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")
         with lock_job(job), use_wording(STREAM_WORDING if loads_singly else {}), start_workers(job, registry):
-            if not options.full_refresh or options.streams:
-                _refuse_handed_copy(job)
             result.warnings += job.task.hints
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
@@ -364,16 +361,6 @@ def _run_jobs(
 
                 copier = Repeater
             run_loop(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
-
-
-def _refuse_handed_copy(job: CopyJob) -> None:
-    if job.receipt and (receipt := read_receipt(job.receipt)) and receipt.mesh:
-        name = job.task.name
-        raise CopyFailed(
-            f"the task {name} at {receipt.mesh} has taken over this copy; `collect run {name}` runs it. To copy with "
-            "this command again, delete that task, and add --full-refresh, which loads all rows again",
-            "handed-over",
-        )
 
 
 async def run_until_signal(copy: Awaitable[None]) -> None:
@@ -403,7 +390,7 @@ def _prepare_saved_task(
         with contextlib.suppress(UsageError):  # as with several topics
             mirror = build_task(arguments, connections, registry, has_events=True)
             mirror_job = prepare_jobs(mirror, registry, Path())[0]
-            if mirror_job.receipt and read_receipt(mirror_job.receipt):
+            if (mirror_job.folder / "node").exists():
                 return mirror, mirror_job
     return draft, job
 
@@ -422,15 +409,14 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     registry = Registry.from_entry_points()
     connections = _resolve_addresses(arguments)
     draft, job = _prepare_saved_task(arguments, connections, registry)
-    earlier = read_receipt(job.receipt) if job.receipt else None
-    is_named = any(setting.startswith("name=") for setting in arguments.settings)
-    recorded = job.task.name if earlier else None
-    name = draft.table["name"] if is_named else choose_task_name(file, recorded)
+    has_run = job.name_mark.exists()
+    recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None  # it may run on another host
+    name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
+    takeover = list_takeover_steps(job, registry, name) if has_run else []
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)
-    receipt = read_receipt(job.receipt) if job.receipt else None
-    steps = list_mesh_steps(draft, relate_paths(draft), file, receipt, is_renamed=bool(earlier and not receipt))
+    steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
     try:
         text = escape_variables(format_task_file(draft.table))
     except ValueError as error:
@@ -441,8 +427,5 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None
-    if job.receipt and not draft.table.keys() & {"tenant", "sinks"}:
-        with _translate_errors():
-            note_saved_task(job.receipt, draft.table)
     heading = f"Wrote the task {job.task.name} to {file}. Nothing was copied. To run it on a mesh:"
     print("\n".join([heading, *steps]), file=sys.stderr)

@@ -5,7 +5,7 @@ All tasks are checked, and the user is asked about all losses, before the first 
 
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from cyclopts import Parameter
@@ -30,9 +30,6 @@ from node.cli.session import (
 from node.cli.spec_files import Specs, is_folder, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
 from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
-
-if TYPE_CHECKING:
-    from node.cli.tasks.handover import CopyHandover
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):
@@ -74,8 +71,6 @@ def apply_files(
         check: As --plan, but with exit code 3 if a task would be created or changed.
         reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
     """
-    from node.cli.tasks.handover import hand_over_copy  # other commands need not load the modules of a copy
-
     if output != "table" and not (plan or check):
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
     specs = read_spec_files(files, "task apply")
@@ -85,7 +80,6 @@ def apply_files(
         code = report_refusals(refused, len(refused))
         print("nothing was changed", file=sys.stderr)
         return code
-    handovers = _add_handovers(plans, tasks, endpoint)
     losses = [loss for task in plans for loss in task.losses]
     if plan or check:
         _print_plans(plans, output)
@@ -96,8 +90,6 @@ def apply_files(
                 confirm_unassignment([task.name], task.lost_sites, yes=yes)
         confirm_losses(losses, yes=yes)
         confirmed = {(task.tenant, task.name) for task in plans if yes or task.losses}
-        for handover in handovers:
-            hand_over_copy(handover, endpoint)
         refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
         code = report_refusals(refused, len(tasks))
     call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
@@ -167,19 +159,6 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
         losses=edit.losses,
         lost_sites=[site.name for site in sites if not spec["sites"].items() <= site.labels.items()],
     )
-
-
-def _add_handovers(plans: list[TaskPlan], tasks: Specs, endpoint: Endpoint) -> "list[CopyHandover]":
-    """Find the new tasks that continue a `collect copy`, and add the effects and losses of that to their plans."""
-    from node.cli.tasks.handover import plan_handovers
-
-    new = {(task.tenant, task.name): task for task in plans if task.action == "create"}
-    handovers = plan_handovers([(label, spec) for label, spec in tasks if _identify_task(spec) in new], endpoint)
-    for handover in handovers:
-        task = new[_identify_task(handover.spec)]
-        task.effects = [handover.effect]
-        task.losses = handover.receipt.losses
-    return handovers
 
 
 def _print_plans(plans: list[TaskPlan], output: Output) -> None:

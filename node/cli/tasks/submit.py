@@ -15,7 +15,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
-from node.cli.inputs import ask_confirmation, confirm_losses
+from node.cli.inputs import ask_confirmation
 from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -103,9 +103,6 @@ def submit_tasks(
         listed = sanitize_text(", ".join(names))
         ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
 
-    if not force:
-        _hand_over_copies(specs, endpoint, yes=yes)
-
     async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
         return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)
 
@@ -182,24 +179,6 @@ def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
         raise UsageError(f"{path}: cannot be read: {error.strerror}") from None
 
 
-def _hand_over_copies(specs: Specs, endpoint: Endpoint, *, yes: bool) -> None:
-    from node.cli.tasks.handover import hand_over_copy, plan_handovers  # other commands need not load a copy's modules
-
-    handovers = plan_handovers(specs, endpoint)
-    confirm_losses([loss for handover in handovers for loss in handover.receipt.losses], yes=yes)
-    for handover in handovers:
-        hand_over_copy(handover, endpoint)
-
-
-def _show_handovers(specs: Specs, endpoint: Endpoint) -> None:
-    from node.cli.tasks.handover import plan_handovers
-
-    for handover in plan_handovers(specs, endpoint):
-        print(f"{handover.spec['name']}: {handover.effect}", file=sys.stderr)
-        if handover.receipt.losses:
-            print_warning(describe_losses(handover.receipt.losses))
-
-
 def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:
     """Print what each submit would do, and return the exit code that it would have."""
     files, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(client.plan_task, force=force)))
@@ -214,8 +193,6 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
     for refusal in refused:
         print(refusal, file=sys.stderr)
     conflicts = [file for file in files if any(plan.does == "refuse" for plan in file)]
-    if not (force or refused or conflicts):
-        _show_handovers(specs, endpoint)
     return combine_exit_codes([*refused, *conflicts], len(specs))
 
 

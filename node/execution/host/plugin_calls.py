@@ -19,7 +19,7 @@ from node.problems import Refused
 from node.remote.session_calls import SESSION_CALLS
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
-from state.facts import BoundNames, Fields, StreamState
+from state.facts import BoundNames, Fields, RunSummary, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
@@ -121,6 +121,14 @@ class StoreDeadLetters(Call[None], name="letters.store"):
     attempt: int
     letters: Sequence[DeadLetter]
     is_late: bool = False
+
+
+class TakeOverCopy(Call[None], name="takeover.request"):
+    """Start the run of a new task again, from the state that a command has left. `runs`: the newest in its sinks."""
+
+    job: JobKey
+    state: RunSummary
+    runs: list[str]
 
 
 AlertEnd = Literal["timeout", "next-run", "acceptance", "now"]

@@ -6,6 +6,7 @@
     inspection         looks at the streams of a source and at their destinations, before a copy
     source_identity    decides when two jobs read the same source, and so share a bookmark
     saved_logs         reads from a sink how far a command has followed a log
+    restoring          gives a new task the state that its sink has kept in bookmarks
     omissions          finds the tables, views, indexes and types that a copy lacks
     backlog            counts the unread records of a log of messages
     stale_copies       finds the copies of tables that the source has dropped

@@ -55,6 +55,7 @@ from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import TaskInspector
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
+from node.execution.jobs.restoring import take_over_copy
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
@@ -70,6 +71,7 @@ from node.execution.pipeline.sink_check import (
 )
 from node.execution.stages.assembly import build_pipeline
 from node.extensions import list_extensions, load_extension
+from node.problems import Refused
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.capabilities import BUFFER_SINK, BuffersRecords, HasReferences, require_capability
@@ -118,7 +120,11 @@ class JobRun:
         waited: list[bool] = []
         asyncio.get_running_loop().call_soon(waited.append, True)
         try:
-            fields = await self._dispatch_job()
+            try:
+                fields = await self._dispatch_job()
+            except SinkConflict as conflict:
+                await self._take_over_copy([conflict.code])
+                raise
         except asyncio.CancelledError:
             if not self.control.absorb_cancellation():
                 raise
@@ -208,6 +214,12 @@ class JobRun:
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
+    async def _take_over_copy(self, codes: Sequence[str]) -> None:
+        """`codes`: the errors of the job, which stand unless the node replaces its run."""
+        if "sink-foreign" in codes:
+            with contextlib.suppress(Permanent, Refused):
+                await take_over_copy(self.plugins)
+
     def _warn_of_plain_checkpoints(self) -> None:
         job = self.job
         if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.facts.needs_encryption:
@@ -295,6 +307,7 @@ class JobRun:
             return self._describe_early_stop()
         finally:
             self._step = planner.step
+        await self._take_over_copy([stream.fault.code for stream in plan.streams if stream.fault])
         counts = planner.published.get("counts", JobCounts())
         warnings = merge_schema_changes(self.plugins.notices.pending.warnings, counts.warnings)
         return {
@@ -341,9 +354,10 @@ class JobRun:
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
         counts = _add_job_counts(self.job, counts)
-        await check_finished_run(FinishedRun(self.plugins, counts, self._pipeline.progress if self._pipeline else None))
+        progress = self._pipeline.progress if self._pipeline else None
+        await check_finished_run(FinishedRun(self.plugins, counts, progress))
         await self._create_verified_sinks()
-        end = self._pipeline and Checkpoint(self._pipeline.progress.position, None, self._pipeline.progress.max_cursor)
+        end = Checkpoint(progress.position, None, progress.max_cursor) if progress else None
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"

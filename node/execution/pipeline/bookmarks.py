@@ -60,7 +60,7 @@ def hash_parts(*parts: object) -> str:
 
 
 def get_draft(job: Job) -> BookmarkDraft | None:
-    return job.bookmarks.get(job.stream.name if job.stream else "") if job.bookmarks else None
+    return (job.bookmarks or {}).get(job.stream.name if job.stream else "")
 
 
 def add_planned_notes(job: Job, plan: FixedPlan) -> Job:

@@ -26,7 +26,7 @@ companions.py    keeps the hidden tasks that run these comparisons
 dependencies.py  reads the tasks that `after` names, and refuses cycles
 export.py        streams the published rows
 transfer.py      exports and imports tasks with their runs, for a move or a restore
-restoring.py     gives a new task the state that its sink has kept
+takeover.py      lets a new task continue a `collect copy`
 dead_letters.py  stores the dead letters of a shard
 letter_causes.py groups dead letters by their cause
 replicas.py      finds a task, and chooses the replica that answers

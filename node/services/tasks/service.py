@@ -29,6 +29,7 @@ from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import StreamLists, TaskStreams
 from node.services.tasks.submit import TaskCreator, TaskSubmits
+from node.services.tasks.takeover import CopyTakeovers
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.source_slots import SourceReleases
@@ -98,6 +99,7 @@ class TaskService(Service):
             search,
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
+            CopyTakeovers(replicas, store),
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )

@@ -4,6 +4,8 @@ import asyncio
 import uuid
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
 from collect_node.schema.tasks import Task
@@ -18,6 +20,7 @@ from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
 from state.entries import TaskGroup
+from state.facts import RunSummary, make_fact_key, split_into_fragments
 
 
 class TaskStore:
@@ -77,11 +80,16 @@ class TaskStore:
             )
             await self.write_facts(slot, [fact])
 
-    def build_facts(self, task: TaskId, commands: list[Command], key: str, *, after: int = 0) -> list[FactWrite]:
-        """Build the facts for the commands of one request. `key`: its Idempotency-Key. `after`: an earlier revision."""
+    def build_facts(
+        self, task: TaskId, commands: list[Command], key: str, restored: RunSummary | None = None, *, after: int = 0
+    ) -> list[FactWrite]:
+        """Build the facts for the commands of one request.
+
+        `key`: its Idempotency-Key. `restored`: the state that a sink has kept. `after`: an earlier revision.
+        """
         ledger = self.core.replicator.ensure_ledger(task.slot)
         writer = self.core.writer
-        return [
+        facts = [
             user_facts.build_command_fact(
                 ledger,
                 task.batch,
@@ -94,6 +102,11 @@ class TaskStore:
             )
             for command in commands
         ]
+        if restored:
+            summary = replace(restored, number=1, writer=writer)
+            fact_key = make_fact_key("s", task.batch, task.group_index, summary.name, writer)
+            facts += [(task.batch, *fragment) for fragment in split_into_fragments(fact_key, summary)]
+        return facts
 
     async def write_facts(self, slot: int, facts: list[FactWrite], *, durability: int | None = None) -> int:
         """Return the number of disks that have the facts. Raises Refused if that is less than `durability`."""

@@ -1,4 +1,4 @@
-"""Exports and imports tasks with their history, for a move, a restore, and the handover of a `collect copy`."""
+"""Exports and imports tasks with their history, for a move or a restore."""
 
 import asyncio
 import base64

@@ -127,7 +127,7 @@ def test_each_filter_has_its_own_cursor_until_a_full_refresh() -> None:
 def test_a_job_without_a_bookmark_takes_the_cursor_of_its_state_folder() -> None:
     read_result(*APPEND)
     run_sql("dwh.db", "DELETE FROM _collect_positions WHERE shard = 'bookmarks'")
-    run_sql("dwh.db", "UPDATE _collect_identities SET identity = json_remove(identity, '$.is_command')")
+    run_sql("dwh.db", "UPDATE _collect_identities SET identity = json_remove(identity, '$.is_command', '$.row_filter')")
     expect_rows(read_result(*APPEND), 0)
     add_row(4)
     expect_rows(copy_in_container(*APPEND), 1)

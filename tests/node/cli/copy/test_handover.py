@@ -3,6 +3,7 @@
 import contextlib
 import re
 import shlex
+import shutil
 import sqlite3
 import subprocess
 import tomllib
@@ -14,9 +15,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from collect_node.schema.losses import Loss
-from node.cli.copy.receipts import list_saved_tasks, read_receipt, write_receipt
-from tests.node.cli.copy.conftest import COMMAND, read_result, run_copy
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_result, run_copy
 from tests.node.cli.copy.test_follow import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.running import RunningNode, wait_until_ready
@@ -78,7 +77,9 @@ def test_a_task_continues_from_the_cursors_of_all_tables(name: str, sink: str) -
     change_shop(
         shop, "DELETE FROM orders WHERE id = 1; INSERT INTO orders VALUES (3, 3); INSERT INTO tags VALUES (4, 4)"
     )
-    assert "took over" in follow_steps(*copy, "--set", "schedule=every 24h", "--save", f"{name}-task.toml")
+    shutil.rmtree(locate_state())
+    follow_steps(*copy, "--set", "schedule=every 24h", "--save", f"{name}-task.toml")
+    collect("run", name, "--wait")
     expected = {"orders": [(1, 1), (2, 2), (3, 3)], "tags": [(1, 1), (2, 2), (4, 4)]}
     assert {table: read_rows(sink, table) for table in expected} == expected
     refused = run_copy(*copy, "--yes")
@@ -94,13 +95,9 @@ def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
     copy = ("logs/*.csv", "all.csv", "--set", "mode=incremental")
     read_result(*copy)
     Path("logs/2.csv").write_text("id\n0\n")
-    collect("copy", *copy, "--save", "logs.toml")
+    ((parts, moved),) = re.findall(r": move (.*) to (.*)", collect("copy", *copy, "--save", "logs.toml"))
+    Path(parts).rename(moved)
     saved = Path("logs.toml").read_text()
-    Path("logs.toml").write_text(saved.replace("logs/*", "logs/2"))
-    assert "changed after --save (source)" in collect("submit", "logs.toml", code=2)
-    assert "changed after --save (source)" in collect("task", "apply", "logs.toml", "--plan", code=2)
-    Path("logs.toml").write_text(saved.replace("[sink]", '[sink]\ndelimiter = ";"'))
-    assert "changed after --save (sink)" in collect("submit", "logs.toml", code=2)
     Path("logs.toml").write_text(f'schedule = "every 24h"\n{saved}')
     collect("task", "apply", "logs.toml")
     collect("run", "logs", "--wait")
@@ -114,26 +111,34 @@ def test_a_task_replaces_a_full_copy_without_a_refresh(name: str, sink: str) -> 
         Path(f"{name}.csv").write_text(f"id,version\n{rows}")
         read_result(f"{name}.csv", sink)
     Path(f"{name}.csv").write_text("id,version\n3,3\n")
-    follow_steps(f"{name}.csv", sink, "--set", "schedule=every 24h", "--save", f"{name}.toml")
+    if name == "single":
+        assert f"{sink} away" in collect("copy", f"{name}.csv", sink, "--save", f"{name}.toml")
+        Path(sink).unlink()
+    follow_steps(f"{name}.csv", sink, "--yes", "--set", "schedule=every 24h", "--save", f"{name}.toml")
     assert read_rows(sink, name * sink.endswith(".db")) == [(3, 3)]
 
 
-def test_a_dry_run_foresees_the_handover_and_its_question() -> None:
-    change_shop("asks.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
-    copy = ("asks.db", "asks-copy.db", "--incremental", "id")
+@pytest.mark.core
+def test_a_task_takes_over_a_refreshed_copy_that_appends() -> None:
+    change_shop("once.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    copy = ("once.db", "once-copy.db", "--table", "orders", "--incremental", "id", "--write-mode", "append")
     read_result(*copy)
-    collect("copy", *copy, "--save", "asks.toml")
-    assert "takes over from `collect copy`, and continues" in collect("submit", "asks.toml", "--plan")
-    (path,) = list_saved_tasks("asks")
-    receipt = read_receipt(path)
-    assert receipt is not None
-    receipt.losses = [Loss(effect="rows would be dropped")]  # as after --follow without --keep-slot
-    write_receipt(path, receipt)
-    plan = collect("task", "apply", "asks.toml", "--plan", "--reload", code=1)
-    assert "takes over from `collect copy`" in plan
-    assert "rows would be dropped" in plan
-    assert "rows would be dropped" in collect("task", "apply", "asks.toml", code=2)
-    assert read_receipt(path) == receipt
+    read_result(*copy, "--full-refresh", "--yes")
+    change_shop("once.db", "UPDATE orders SET id = 2")
+    collect("copy", *copy, "--save", "once.toml")
+    collect("submit", "once.toml", "--wait")
+    assert read_rows("once-copy.db", "orders") == [(1, 1), (2, 1)]
+    assert "has taken over" in collect("copy", *copy, code=1)
+
+
+def test_a_task_with_another_filter_does_not_take_the_cursor() -> None:
+    change_shop("other.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    copy = ("other.db", "other-copy.db", "--table", "orders", "--incremental", "id")
+    read_result(*copy)
+    collect("copy", *copy, "--where", "id > 0", "--save", "other.toml")
+    assert "another task with the same name" in collect("submit", "other.toml", "--wait", code=1)
+    collect("task", "delete", "other", "--yes")
+    assert read_result(*copy).warnings == []
 
 
 def test_the_steps_start_a_node_and_allow_both_hosts_in_one_line() -> None:
@@ -153,6 +158,7 @@ def test_a_table_that_failed_in_an_earlier_command_can_be_added_to_the_task() ->
     read_result(*copy)
     collect("copy", *copy, "--set", "schedule=every 24h", "--save", "retry.toml")
     collect("submit", "retry.toml")
+    collect("run", "retry", "--wait")
     saved = Path("retry.toml").read_text()
     Path("retry.toml").write_text(saved.replace("country = 'DE'", "id > 0") + "[streams.tags]\nskip = false\n")
     collect("task", "apply", "retry.toml")

@@ -2,6 +2,7 @@
 
 The state becomes a `RunSummary`, as if the task had made the earlier runs itself and had pruned them since. So no other
 code must know where it came from. `collect copy` does that whenever its state folder and its sink disagree.
+A task of a mesh does it once. It then stores its own identity in the sink, which refuses the command.
 """
 
 import functools
@@ -10,10 +11,10 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import astuple, replace
 
-from node.core.task_view import TaskReader
-from node.core.user_facts import FactWrite
 from node.execution.host.binding import ONLY_STREAM
-from node.execution.jobs.inspection import InspectedStream
+from node.execution.host.plugin_calls import TakeOverCopy
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.inspection import InspectedStream, InspectJob, TaskInspector
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.pipeline.bookmarks import SavedState
 from state.facts import (
@@ -22,9 +23,7 @@ from state.facts import (
     Fields,
     RunSummary,
     StreamState,
-    make_fact_key,
     merge_fields,
-    split_into_fragments,
 )
 
 
@@ -76,8 +75,28 @@ def _rename_fields(fields: Fields, stream: str) -> Fields:
     return functools.reduce(merge_fields, renamed, {})
 
 
-def build_summary_writes(reader: TaskReader, summary: RunSummary) -> list[FactWrite]:
-    task = reader.id
-    summary = replace(summary, number=1, writer=reader.core.writer)
-    key = make_fact_key("s", task.batch, task.group_index, summary.name, reader.core.writer)
-    return [(task.batch, *fragment) for fragment in split_into_fragments(key, summary)]
+async def take_over_copy(plugins: JobPlugins) -> None:
+    """If a command has left bookmarks for this source, have the node start the run again from them.
+
+    Call it when a sink has turned out to be foreign, so that it costs an ordinary task nothing.
+    """
+    job = plugins.facts.job
+    ask = plugins.process_host.ask
+    if ask is None or job.fingerprints or job.generation or job.past is None or job.past.last_run:
+        return
+    for is_named in (True, False):  # the command may have had the name by default
+        call = InspectJob(bookmarks=True, is_named=is_named)
+        first = replace(job, key=replace(job.key, kind="inspect"), stream=None, stream_states={}, names=None)
+        inspection = await TaskInspector(JobPlugins(call.to_job(first), plugins.process_host)).inspect()
+        if streams := [*filter(_can_continue, inspection.streams)]:
+            sinks = [stream.sinks[0] for stream in streams]
+            runs = [max(sink.content.history.run, sink.identity.run) for sink in sinks if sink.identity]
+            await ask(TakeOverCopy(job.key, summarize_streams(streams), runs))
+            return
+
+
+def _can_continue(stream: InspectedStream) -> bool:
+    """Without its cursor, only an upsert can keep the rows."""
+    sink = stream.sinks[0]
+    is_command = sink.identity is not None and sink.identity.is_command
+    return is_command and stream.saved is not None and (sink.upserts or not stream.saved.is_lost)
