@@ -32,6 +32,7 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
+from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.options import InvalidOption, about
@@ -102,7 +103,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     is_append_only = True
     publishes_changes = True
     upserts_by_default = False
-    separates_sites = True
+    separates_sites = keeps_bookmarks = True
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -333,14 +334,20 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         entries: dict[Key, bytes | None] = {("published", run.generation, run.run): b"{}"}
         entries |= {key: None for key, _ in state.iter_entries("position") if key[1] in names}
         entries |= {("published", *other): None for other in old}
+        if (bookmarks := advance_bookmarks(stored := _get_text(state, "bookmarks"), run)) != stored:
+            entries["bookmarks",] = bookmarks.encode() or None
         await state.write_entries(entries)
 
     async def read_history(self, task: str) -> SinkHistory:
         state = self._get_state(task)
         await state.refresh()
-        identity = next((value for _, value in state.iter_entries("identity")), b"")
         generation, run = [(0, ""), *_list_published_runs(state)][-1]
-        return SinkHistory(identity=identity.decode(), generation=generation, run=run)
+        return SinkHistory(
+            identity=_get_text(state, "identity"),
+            generation=generation,
+            run=run,
+            bookmarks=_get_text(state, "bookmarks"),
+        )
 
     async def read_content(self, task: str) -> SinkContent:
         """Only the task's own messages count, because the sink replaces nothing."""
@@ -371,6 +378,10 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         if self._state is None or self._state.scope != scope:
             self._state = StateTopic(self._kafka, self.options.state_topic, scope)
         return self._state
+
+
+def _get_text(state: StateTopic, kind: str) -> str:
+    return next((value.decode() for _, value in state.iter_entries(kind)), "")
 
 
 def _drop_event_details(batch: Batch) -> Batch:

@@ -3,6 +3,7 @@
 All tasks share partition 0 of that topic. A key is a JSON array of the task, the topic of its sink, and one of:
 
     "identity"                       the text of `Verifiable.write_identity`
+    "bookmarks"                      see `collect_node.plugin.bookmarks`
     "published", generation, run     a run that was published
     "position", run, shard           a `StoredPosition`
 
@@ -42,8 +43,10 @@ MAX_MESSAGES_PER_CALL = 5000
 _READER_CONFIG = {"auto.offset.reset": "earliest", "fetch.wait.max.ms": 10}
 _WRITER_CONFIG = {
     "allow.auto.create.topics": False,
+    "compression.type": "lz4",
     "enable.idempotence": True,
     "linger.ms": 0,
+    "message.max.bytes": 16 * MAX_STATE_BYTES,
     "message.timeout.ms": int(RESPONSE_TIMEOUT * 1000),
 }
 _LEADER_ERRORS = ("LEADER_NOT_AVAILABLE", "NOT_LEADER_FOR_PARTITION", "OFFSET_NOT_AVAILABLE", "UNKNOWN_TOPIC_OR_PART")

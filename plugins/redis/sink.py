@@ -34,6 +34,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
+from collect_node.plugin.bookmarks import advance_bookmarks, decode_bookmarks, occurs_in_bookmarks
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
@@ -82,7 +83,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
     operational_options = LOGIN | {"max_length"}
     defining_options = frozenset({"url", "hash", "list", "stream"})
     upserts_by_default = False  # a list and a stream cannot
-    separates_sites = True
+    separates_sites = keeps_bookmarks = True
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:
@@ -140,6 +141,9 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         """Record the run, and nothing more: records are visible once they are committed."""
         key = self._build_state_key(run.task, "published")
         async with self._connection as redis, redis.pipeline() as pipeline:
+            stored: Any = await redis.get(bookmarks_key := self._build_state_key(run.task, "bookmarks")) or b""
+            if stored or run.bookmark:
+                pipeline.set(bookmarks_key, advance_bookmarks(stored.decode(), run))
             # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
             pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
             pipeline.zremrangebyrank(key, 0, -2)
@@ -147,16 +151,18 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
 
     async def read_history(self, task: str) -> SinkHistory:
         async with self._connection as redis:
-            identity: Any = await redis.get(self._build_state_key(task, "identity")) or b""
+            texts: Any = await redis.mget([self._build_state_key(task, name) for name in ("identity", "bookmarks")])
             newest: Any = await redis.zrange(self._build_state_key(task, "published"), -1, -1) or [b"0 "]
         generation, _, run = newest[0].decode().partition(" ")
-        return SinkHistory(identity=identity.decode(), generation=int(generation), run=run)
+        identity, bookmarks = ((text or b"").decode() for text in texts)
+        return SinkHistory(identity=identity, generation=int(generation), run=run, bookmarks=bookmarks)
 
     async def read_content(self, task: str) -> SinkContent:
-        """Only hashes count, because a list or a stream is never overwritten."""
+        """A list or a stream is never overwritten, and may be consumed. So it counts only if a cursor refers to it."""
         history = await self.read_history(task)
         if self.options.hash is None:
-            return SinkContent(history=history)
+            bookmarks = decode_bookmarks(history.bookmarks).values()
+            return SinkContent(history=history, has_records=any(bookmark.after is not None for bookmark in bookmarks))
         async with self._connection as redis:
             async for key in redis.scan_iter(_build_key_pattern(self._template), count=1000):
                 if not key.startswith(b"_collect:"):
@@ -208,7 +214,8 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
                 stored = await redis.hmget(key, "position", "high")
                 if erasure.occurs_in_checkpoint(*(msgspec.json.decode(text or b"null") for text in stored)):
                     return [f"the Redis keys {pattern}"]
-        return []
+        history = await self.read_history(erasure.task)
+        return [f"the Redis keys {pattern}"] if occurs_in_bookmarks(erasure, history.bookmarks) else []
 
     async def shutdown(self) -> None:
         self._buffer.take_batches()

@@ -7,12 +7,14 @@ import shutil
 import sqlite3
 import subprocess
 import tempfile
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from redis import Redis
 
 from collect_node.plugin import Record
 from node.spec.toml import format_task_file
@@ -128,3 +130,20 @@ def test_a_refresh_by_another_job_voids_the_cursor(store: Store) -> None:
     change_source("UPDATE items SET id = id - 10")
     copy_afresh("--yes")
     assert store.read_ids() == [1, 2, 11, 12]
+
+
+def test_a_redis_list_continues_after_it_was_consumed(redis: str) -> None:
+    write_task({"plugin": "redis", "url": redis, "list": (key := uuid.uuid4().hex)})
+    with Redis.from_url(redis) as client:
+        for number in (1, 2):
+            add_rows(number)
+            copy_afresh()
+            assert client.llen(key) == 1
+            client.delete(key)
+
+
+def test_a_kafka_topic_gets_only_the_new_rows(kafka: str) -> None:
+    write_task({"plugin": "kafka", "url": kafka, "topic": uuid.uuid4().hex, "partitions": 1})
+    for number in (1, 2):
+        add_rows(number)
+        assert copy_afresh() == 1
