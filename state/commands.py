@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from state.facts import CommandFact
+from state.facts import CommandFact, Millis
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -96,6 +96,7 @@ class ReplaceSpec(Edit, frozen=True):
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
     `stream_cursors`: stream -> its generation, and the cursor from which its next run continues.
+    `adopted_ms`: the identity of the `collect copy --follow` that the task takes over, with its replication slot.
     """
 
     kind = "replace"
@@ -106,6 +107,7 @@ class ReplaceSpec(Edit, frozen=True):
     cursor: Any = msgspec.UNSET
     checkpoint_key: str = ""
     stream_cursors: dict[str, tuple[int, Any]] | None = None
+    adopted_ms: Millis = 0
 
 
 class CommandSites(Command, frozen=True):

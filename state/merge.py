@@ -136,6 +136,8 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The revision at which the user set `cursor`. The cursors and source state of earlier runs no longer count."""
     stream_cursors: dict[str, tuple[int, int, Any]] | None = None
     """Stream -> the revision at which the user set its cursor, its generation then, and that cursor."""
+    adopted_ms: int = 0
+    """See `ReplaceSpec`. It counts as the time at which the task was created."""
     normal: frozenset[str] = frozenset()
     """The runs that the user marked as normal."""
     abandoned: frozenset[str] = frozenset()
@@ -265,6 +267,8 @@ def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact
         state.update(cursor=None, cursor_revision=0)
     for name, given in (command.stream_cursors or {}).items():
         state.setdefault("stream_cursors", {})[name] = (fact.revision, *given)
+    if command.adopted_ms:
+        state["adopted_ms"] = command.adopted_ms
     if command.rescheduled:
         state["rescheduled_ms"] = fact.at_ms
     if command.checkpoint_key:

@@ -398,7 +398,7 @@ class TaskReader:
             last_fault=last_fault,
             dead_letters=0 if self.facts is NO_FACTS else len(merge.collect_letter_ids(self.facts)),
             revision=self.desired.revision,
-            created_at=format_timestamp(self.group.created_ms),
+            created_at=format_timestamp(self.desired.adopted_ms or self.group.created_ms),
             updated_at=format_timestamp(updated),
             next_run_at=self._format_next_run(),
             steward=self.core.find_steward(self.id.slot),

@@ -12,9 +12,10 @@ from state.entries import TaskGroup
 from state.facts import FIRST_RUN
 
 
-def build_initial_past(task_group: TaskGroup, mesh_id: str) -> TaskPast:
-    """Return the past of a task that has not run yet: its identity only."""
-    return TaskPast((task_group.created_ms, *task_group.duplicate_created_ms), hash_request(mesh_id, task_group.key))
+def build_initial_past(task_group: TaskGroup, mesh_id: str, adopted_ms: int = 0) -> TaskPast:
+    """Return the past of a task that has not run yet: its identity only. `adopted_ms`: see `ReplaceSpec`."""
+    created_ms = (adopted_ms or task_group.created_ms, *task_group.duplicate_created_ms)
+    return TaskPast(created_ms, hash_request(mesh_id, task_group.key))
 
 
 def hash_request(mesh_id: str, key: str) -> str:
@@ -45,7 +46,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
     last_run = max(published, default="")
     with_records = max((name for name, has_records in published.items() if has_records), default="")
     return replace(
-        build_initial_past(task.group, mesh_id),
+        build_initial_past(task.group, mesh_id, task.desired.adopted_ms),
         last_run=last_run,
         last_run_with_records=with_records,
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),

@@ -124,11 +124,16 @@ class StoreDeadLetters(Call[None], name="letters.store"):
 
 
 class TakeOverCopy(Call[None], name="takeover.request"):
-    """Start the run of a new task again, from the state that a command has left. `runs`: the newest in its sinks."""
+    """Start the run of a new task again, from the state that a command has left. `runs`: the newest in its sinks.
+
+    For a change stream, `adopted_ms` is that of `ReplaceSpec`, and `revision` that of `SavedLog`.
+    """
 
     job: JobKey
     state: RunSummary
     runs: list[str]
+    adopted_ms: int = 0
+    revision: int = 0
 
 
 AlertEnd = Literal["timeout", "next-run", "acceptance", "now"]

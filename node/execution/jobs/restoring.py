@@ -5,13 +5,16 @@ code must know where it came from. `collect copy` does that whenever its state f
 A task of a mesh does it once. It then stores its own identity in the sink, which refuses the command.
 """
 
+import asyncio
 import functools
 from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import astuple, replace
 
+from collect_node.plugin import Retryable, WritesFiles
 from node.execution.host.binding import ONLY_STREAM
+from node.execution.host.change_rules import FILE_COMMIT_SECONDS
 from node.execution.host.plugin_calls import TakeOverCopy
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, InspectJob, TaskInspector
@@ -84,15 +87,44 @@ async def take_over_copy(plugins: JobPlugins) -> None:
     ask = plugins.process_host.ask
     if ask is None or job.fingerprints or job.generation or job.past is None or job.past.last_run:
         return
+    if plugins.facts.follows_log:
+        if request := await _plan_log_takeover(plugins):
+            await ask(request)
+        return
     for is_named in (True, False):  # the command may have had the name by default
-        call = InspectJob(bookmarks=True, is_named=is_named)
-        first = replace(job, key=replace(job.key, kind="inspect"), stream=None, stream_states={}, names=None)
-        inspection = await TaskInspector(JobPlugins(call.to_job(first), plugins.process_host)).inspect()
-        if streams := [*filter(_can_continue, inspection.streams)]:
+        if streams := [*filter(_can_continue, await _inspect_streams(plugins, is_named=is_named))]:
             sinks = [stream.sinks[0] for stream in streams]
             runs = [max(sink.content.history.run, sink.identity.run) for sink in sinks if sink.identity]
             await ask(TakeOverCopy(job.key, summarize_streams(streams), runs))
             return
+
+
+async def _inspect_streams(plugins: JobPlugins, *, is_named: bool = True) -> list[InspectedStream]:
+    job = plugins.facts.job
+    call = InspectJob(bookmarks=True, is_named=is_named)
+    first = replace(job, key=replace(job.key, kind="inspect"), stream=None, stream_states={}, names=None)
+    return (await TaskInspector(JobPlugins(call.to_job(first), plugins.process_host)).inspect()).streams
+
+
+async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
+    """Continue at the command's position, or else load again if that loses no row. Raises Retryable while it writes."""
+    facts = plugins.facts
+
+    async def read_log() -> SavedLog | None:
+        return next((stream.sinks[0].log for stream in await _inspect_streams(plugins)), None)
+
+    if (saved := await read_log()) is None or not (saved.has_same_options and saved.position):
+        return None
+    await asyncio.sleep(FILE_COMMIT_SECONDS + 1)
+    if await read_log() != saved:
+        raise Retryable("the `collect copy` that this task continues is still running; stop it", code="conflict")
+    identity = saved.identity
+    state = summarize_log(saved)
+    if not saved.can_continue:
+        if identity.keeps_rows and not facts.get_sink_traits(0).has(WritesFiles):
+            return None
+        state = replace(state, collected=[CarriedState("", identity.generation + 1, 0)])
+    return TakeOverCopy(facts.job.key, state, [identity.run], identity.created_ms, saved.revision)
 
 
 def _can_continue(stream: InspectedStream) -> bool:

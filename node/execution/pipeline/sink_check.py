@@ -209,7 +209,8 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
     foreign = suspicious if identity is None else not identity.belongs_to_task(past)
-    if foreign:
+    is_task = identity is not None and not identity.is_command and identity.row_filter is not None
+    if foreign or (is_task and job.fingerprints):  # a task that takes over a change stream adopts its identity
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
             f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "

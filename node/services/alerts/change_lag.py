@@ -98,7 +98,9 @@ class ChangeWatcher:
             await asyncio.sleep(MEASURE_SECONDS)
             for task in self._list_tasks():
                 table = task.effective.spec.source
-                owner = format_owner(str(task.id), task.group.created_ms, task.effective.spec.sink)
+                owner = format_owner(
+                    str(task.id), task.desired.adopted_ms or task.group.created_ms, task.effective.spec.sink
+                )
                 if table.get("temporary_slot") or not self._host.registry.format_release(table, owner):
                     continue
                 slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""

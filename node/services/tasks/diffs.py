@@ -315,7 +315,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
         covered=task.compute_coverage().covered,
         changes=position,
         dead_letters=Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)),
-        created_ms=(task.group.created_ms, *task.group.duplicate_created_ms),
+        created_ms=(task.desired.adopted_ms or task.group.created_ms, *task.group.duplicate_created_ms),
     )
 
 

@@ -37,6 +37,10 @@ class CopyTakeovers:
         newest = name_run(TAKEOVER, reader, "", published=call.request.runs)
         run = f"{newest.rpartition('-')[0]}-{job.run.rpartition('-')[2]}"  # a client that waits knows the last part
         commands: list[Command] = [AbandonRun(job.run), StartRun(run)]
-        if generation := state.collected[0].generation:
-            commands.append(ReplaceSpec(reader.effective.raw, generation=generation, edited=True))
-        await self._store.write_facts(reader.id.slot, self._store.build_facts(reader.id, commands, job.run, state))
+        adopted_ms = call.request.adopted_ms
+        if (generation := state.collected[0].generation) or adopted_ms:
+            commands.append(
+                ReplaceSpec(reader.effective.raw, generation=generation, edited=True, adopted_ms=adopted_ms)
+            )
+        facts = self._store.build_facts(reader.id, commands, job.run, state, after=call.request.revision)
+        await self._store.write_facts(reader.id.slot, facts)

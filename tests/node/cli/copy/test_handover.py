@@ -197,3 +197,4 @@ def test_a_task_continues_from_the_log_position(postgresql_logical: str, *, keep
         assert "has taken over" in run_copy(shop, mirror, "--follow", *options).stderr
     finally:
         collect("task", "delete", task["name"], "--yes")
+    assert run_psql(shop, LEFT) == []
