@@ -74,10 +74,12 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
 
 def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
     """Check that `on_delete` is as in the last run. A run that begins or ends it has more to do; see `SqlPublisher`."""
-    swept = state.claims.get((commit.plugin.options.table, TableClaim.SWEPT), set())
+    _, name = _get_target(commit)
+    swept = state.claims.get((name, TableClaim.SWEPT), set())
     if (on_delete := _get_on_delete(commit)) == "keep":
         return not swept
-    is_continued = state.published is not None and state.history.generation == commit.run.generation
+    tracks_keys = not commit.run.key or (name, TableClaim.TRACKS) in state.claims
+    is_continued = tracks_keys and state.published is not None and state.history.generation == commit.run.generation
     return is_continued and not state.has_other_writer and (swept == {on_delete} or not (swept or commit.run.replaces))
 
 

@@ -27,7 +27,7 @@ MAX_STATEMENTS = {
     "first": 7.8,
     "nightly": 6.3,
     "prepared": 7.4,
-    "on_delete": 11.8,
+    "on_delete": 12.9,
     "three tables": 65,
     "appended": 7.7,
     "parquet": 4,
