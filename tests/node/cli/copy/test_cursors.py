@@ -3,10 +3,13 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
+import threading
 import tomllib
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -195,3 +198,20 @@ def test_a_server_is_recognised_at_another_address(postgresql: str) -> None:
     assert "127.0.0.1" in shop
     expect_rows(copy_in_container(shop.replace("127.0.0.1", "localhost"), *options), 1)
     assert read_ids() == [1, 2]
+
+
+@pytest.mark.parametrize("name", [(), ("--set", "name=crm")], ids=["unnamed", "named"])
+def test_other_credentials_of_an_api_need_a_name_to_keep_the_cursor(name: tuple[str, ...]) -> None:
+    Path("orders").write_text('[{"id": 1}, {"id": 2}, {"id": 3}]')
+    with ThreadingHTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        command = (f"http://127.0.0.1:{server.server_port}/orders", "dwh.db", "--incremental", "id", "--key", "id")
+        try:
+            results = [
+                copy_in_container(*command, *name, "--set", f"source.headers.Authorization=Bearer {token}")
+                for token in ("walnut", "walnut", "hazelnut")
+            ]
+        finally:
+            server.shutdown()
+    assert [result.rows for result in results] == [3, 1, 1 if name else 3]
+    assert not re.search(rb"nut|127\.0\.0\.1", Path("dwh.db").read_bytes())
