@@ -79,7 +79,7 @@ def decide_write(write: PlannedWrite) -> Decision:
         (write.refreshes, Decision.ASK_REFRESH),
         (write.mode == "replace", Decision.ASK_MODE),
         (write.mode == "append" and write.lacks_cursor, Decision.ASK_DUPLICATES),
-        (write.content.is_of_other_job and write.deletes, Decision.ASK_DELETES),
+        (write.deletes and (write.content.is_of_other_job or write.content is Content.EDITED), Decision.ASK_DELETES),
         (write.content.is_of_other_job and not write.is_stated, Decision.ASK_MODE),
         (write.lacks_cursor, Decision.RELOAD),
     )

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 from deltalake import write_deltalake
 
-from collect_node import Client, ProblemError, RunFailed, Unconfirmed
+from collect_node import Client, CopyFailed, ProblemError, RunFailed, Unconfirmed, copy
 from collect_node.plugin import Plugin
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.schema.losses import describe_losses
@@ -325,6 +325,16 @@ def test_another_filter_deletes_no_rows_unasked(shop: Shop, sink: dict[str, Any]
     shop.client.run(spec)
     with pytest.raises(Unconfirmed, match="another filter"):
         shop.client.apply(spec | {"transform": [{"plugin": "fields", "where": "id = 1"}]})
+
+
+def test_a_command_does_not_replace_the_table_of_a_task(
+    shop: Shop, node: RunningNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.client.run(shop.build_spec())
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with pytest.raises(CopyFailed, match="replaces or mirrors"):
+        copy([{"id": 9}], node.root / f"{shop.name}-copy.db", sink_table="a", write_mode="replace", yes=True)
+    assert len(shop.read_copy()) == 3
 
 
 def test_a_connection_that_leads_elsewhere_replaces_no_copy_unasked(shop: Shop, node: RunningNode) -> None:

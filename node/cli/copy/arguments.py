@@ -251,6 +251,7 @@ def build_task(
         limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
+    _refuse_partial_replacement(task, arguments)
     _make_name_unique(task, name, arguments, registry)
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
@@ -261,18 +262,21 @@ def build_task(
 
 
 def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
-    """Apply `--write-mode`, `--replace-by` and `--key`. Raises UsageError."""
-    if arguments.write_mode == "replace" and (arguments.incremental or arguments.follow):
-        raise UsageError(
-            f"--write-mode replace: with --{'follow' if arguments.follow else 'incremental'}, the new rows would "
-            "replace all others; choose append or upsert, or use --full-refresh to start over once"
-        )
+    """Apply `--write-mode`, `--replace-by` and `--key`."""
     if arguments.write_mode:
         sink["mode"] = arguments.write_mode
     if arguments.replace_by:
         sink["replace_by"] = arguments.replace_by
     if arguments.key:
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
+
+
+def _refuse_partial_replacement(task: Table, arguments: CopyArguments) -> None:
+    if arguments.write_mode == "replace" and task.get("mode") == "incremental":
+        raise UsageError(
+            "--write-mode replace: with a cursor or --follow, the new rows would replace all others; "
+            "choose append or upsert, or use --full-refresh to start over once"
+        )
 
 
 def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:

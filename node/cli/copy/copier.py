@@ -250,6 +250,14 @@ class Copier:
             call, bookmarks=keeps, request=self._node.request, is_named=job.is_named, is_piped=job.is_piped
         )
         self._streams = await self._inspect_task(call)
+        if Destinations(job=job, registry=self._registry, options=self._options).needs_own_name(self._streams):
+            await self._node.close()
+            remove_state(job, kept=())
+            self._job = job = job.derive_unique_job()
+            self._node = PrivateNode(configure_node(job), self._registry, job.task, job.origin)
+            await self._node.start()
+            self._keeps_state = self._node.find_task() is not None
+            self._streams = await self._inspect_task(call)
         self._node.keep_bookmarks(self._streams)
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
@@ -614,7 +622,7 @@ class Copier:
         return ""
 
     def _find_appending_sink(self) -> InspectedSink | None:
-        return next((sink for sink in self._list_sinks() if sink.mode == "append"), None)
+        return next((sink for sink in self._list_sinks() if sink.keeps_rows and not sink.upserts), None)
 
     def _is_state_ahead(self, generation: int) -> bool:
         """Check whether the next run of the saved task would be of a newer generation than the sinks have."""

@@ -20,6 +20,7 @@ from node.cli.failures import UsageError
 from node.core.protocol.jobs import PRIVATE_MESH_ID
 from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
+from node.execution.pipeline.sink_check import decode_identity
 from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.streams import bind_transform, list_all_transforms
 from node.spec.write_modes import (
@@ -96,9 +97,23 @@ class Destinations:
 
     job: CopyJob
     registry: Registry
-    replaces: bool
+    replaces: bool = False
     options: CopyOptions
-    obstacle: str
+    obstacle: str = ""
+
+    def needs_own_name(self, streams: Sequence[InspectedStream]) -> bool:
+        """Check whether a stated upsert shares its default name with another job, and either of them deletes rows.
+
+        A sink tells its writers apart by their names.
+        """
+        job = self.job
+        if not job.states_mode or job.is_named or self._follows or self.options.reload or self.options.full_refresh:
+            return False
+        return any(
+            sink.upserts and write.content.is_of_other_job and (write.deletes or sink.identity.row_filter)
+            for sink, write in self._list_writes([stream for stream in streams if stream.saved is None])
+            if sink.identity
+        )
 
     def decide_writes(self, streams: Sequence[InspectedStream]) -> set[Decision]:
         """Raises UsageError if a destination is refused."""
@@ -107,7 +122,7 @@ class Destinations:
             decisions.add(decide_write(write))
             if Decision.REFUSE in decisions:
                 raise UsageError(
-                    f"{describe_sink(sink.table)} cannot keep its rows: {self._explain_obstacle(sink, write.content)}; "
+                    f"{describe_sink(sink.table)} has rows, but {self._explain_obstacle(sink, write.content)}; "
                     "to replace all rows, add --full-refresh"
                 )
         return decisions
@@ -142,13 +157,16 @@ class Destinations:
         content = self._judge_content(sink, continues=continues)
         is_incremental = self.job.task.spec.mode == "incremental"
         drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
+        deletes = drops_rows or deletes_rows(sink.table)
+        if content is Content.EDITED:  # the sink `sql` knows the keys that it has written
+            deletes = sink.is_edited and not (sink.keeps_rows or get_traits(sink.table).has_dialect)
         return PlannedWrite(
             mode=sink.mode,
             is_stated=sink.mode == stated_mode,
             content=content,
             refreshes=self.replaces and sink.can_replace and sink.mode != "replace",
             lacks_cursor=is_incremental and not (continues or self.options.reload or self.options.full_refresh),
-            deletes=sink.upserts and sink.identity is not None and (drops_rows or deletes_rows(sink.table)),
+            deletes=sink.upserts and sink.identity is not None and deletes,
             is_blocked=not continues and bool(self._explain_obstacle(sink, content)),
         )
 
@@ -164,6 +182,11 @@ class Destinations:
         return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
 
     def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
+        writers = [sink.identity, *map(decode_identity, sink.content.history.others.values())]
+        tasks = [writer for writer in writers if writer and writer.tenant and not writer.is_command]
+        is_taken = any(task.is_exclusive or task.tenant != self.job.task.tenant for task in tasks)
+        if is_taken and sink.can_replace and not (self.options.full_refresh or self.job.is_embedded):
+            return "they belong to another tenant, or to a task that replaces or mirrors them; choose another table"
         if sink.mode == "replace" or not sink.can_replace:
             return ""
         if _find_unbuilt_file(self.job, sink):
@@ -191,7 +214,7 @@ class Destinations:
             Decision.ASK_MODE: f"to say what you mean, {Phrase('write-mode', 'set the mode of the sink to')} {choices}",
             Decision.ASK_REFRESH: "--reload in place of --full-refresh keeps them" if sink.upserts else None,
             Decision.ASK_DUPLICATES: "--full-refresh replaces them instead" if sink.can_replace else None,
-            Decision.ASK_DELETES: "to keep them, give this copy a name of its own with --set name=NAME",
+            Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
         }
         if write.mode == "replace" and self.job.adds_records:
             return "it lacks the key or the cursor column, so it is copied in full; to allow that, add --yes"

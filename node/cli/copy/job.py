@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import os
 import re
 import shutil
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from collect_node.platform import find_unsupported
@@ -39,6 +41,7 @@ from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.streams import name_stream_folder
+from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
@@ -113,6 +116,13 @@ class CopyJob:
         """Whether a run adds to the result of the one before, so that the state must be kept between calls."""
         spec = self.task.spec
         return spec.mode == "incremental" or any(sink.get("mode") in ("append", "upsert") for sink in spec.sink)
+
+    def derive_unique_job(self) -> "CopyJob":
+        """Return this job under a name that no copy of another source or filter has."""
+        digest = files.hash_value([self.origin, hash_filter(self.task.spec)])[:8]
+        spec = replace(self.task.spec, name=f"{self.task.name!s:.54}-{digest}")
+        task = replace(self.task, name=spec.name, spec=spec, data=msgspec.json.encode(spec, order="deterministic"))
+        return dataclasses.replace(self, task=task, folder=self.folder.with_name(f"{self.folder.name}-{digest}"))
 
     def qualify_origin(self, origin: str) -> str:
         """Return the origin for the receipt of a single file."""

@@ -83,7 +83,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     @property
     def mode(self) -> str:
         """What a run does to the rows. A sink that is no log and cannot replace, such as Redis, overwrites by key."""
-        if self.upserts or (self.content.has_records and not (self.can_replace or self.is_log)):
+        if not self.is_log and (self.upserts or (self.content.has_records and not self.can_replace)):
             return "upsert"
         return "append" if self.keeps_rows or not self.can_replace else "replace"
 

@@ -3,12 +3,15 @@
 import shutil
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from deltalake import write_deltalake
 
 from collect_node import copy
 from tests.node.cli.copy.conftest import locate_state, read_error, read_result, read_tree
 from tests.node.cli.copy.test_losses import run_sql
 from tests.node.cli.copy.test_recurring import CURSOR, create_table, read_ids
+from tests.plugins.lakes.formats import FORMATS
 
 pytestmark = pytest.mark.slow
 APPEND = ("--write-mode", "append")
@@ -40,7 +43,8 @@ def test_a_bad_input_replaces_nothing_and_leaves_no_right_to_do_so(text: str) ->
     read_result("t.csv", "copy.db", *REPLACE, code=1)
     Path("t.csv").write_text("id,at\n3,3\n")
     read_error("t.csv", "copy.db", code=2)
-    assert read_ids() == [1, 2]
+    read_result("t.csv", "copy.db", *APPEND)
+    assert read_ids() == [1, 2, 3]
 
 
 @pytest.mark.parametrize(("sink", "pattern"), [("lake/", "lake/t/*.csv"), ("t.csv", "t.csv")])
@@ -63,6 +67,30 @@ def test_yes_does_not_turn_an_append_into_a_replacement() -> None:
     read_result(*arguments, "id = 2", "--yes")
     assert read_result(*arguments, "id = 2").warnings == []
     assert read_lines("lake/t/*.csv") == ["1,1", "2,2"]
+
+
+@pytest.mark.parametrize("options", [CURSOR, ("--set", "sink.on_delete=delete")])
+def test_upserts_with_two_filters_keep_the_rows_of_each_other(options: tuple[str, ...]) -> None:
+    create_table("shop.db", 1, 2)
+    for conditions in (("id = 1", "id = 2"), ("id = 2", "id = 1")):
+        for condition in conditions:
+            read_result("shop.db", "copy.db", "--key", "id", *options, "--where", condition)
+        assert read_ids() == [1, 2]
+        run_sql("shop.db", "UPDATE t SET at = at + 5")
+    assert run_sql("copy.db", "SELECT at FROM t ORDER BY id") == [(6,), (7,)]
+
+
+@pytest.mark.parametrize("sink", ["copy.db", "delta:t"])
+def test_on_delete_keeps_a_row_that_somebody_has_added(sink: str) -> None:
+    Path("t.csv").write_text("id\n1\n")
+    arguments = ("t.csv", sink, "--key", "id", "--set", "sink.on_delete=delete")
+    read_result(*arguments)
+    if sink == "copy.db":
+        run_sql(sink, "INSERT INTO t VALUES (9)")
+    else:
+        write_deltalake("t", pa.table({"id": [9]}), mode="append")
+    read_result(*arguments, code=0 if sink == "copy.db" else 2)
+    assert 9 in (read_ids() if sink == "copy.db" else FORMATS["delta"].read(Path.cwd(), "t")["id"].to_pylist())
 
 
 def test_an_append_never_replaces_a_single_file() -> None:
