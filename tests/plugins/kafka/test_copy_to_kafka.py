@@ -55,7 +55,8 @@ def test_incremental_copies_send_each_row_once(kafka: str) -> None:
     add_rows("shop.db", 3, 4)
     assert read_result("shop.db", *arguments).warnings == []
     locate_state().rename("lost")
-    refused = run_copy("shop.db", *arguments)
+    assert read_result("shop.db", *arguments).rows == 0
+    refused = run_copy("shop.db", *arguments, "--where", "id > 0")
     assert (refused.returncode, "may store some twice" in refused.stderr) == (2, True)
     for table in ("orders", "notes"):
         keys = [message.key() for message in wait_for_messages(kafka, f"{prefix}.{table}", 5)]
