@@ -393,8 +393,6 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             if changes is None:
                 return None
             writes = [_plan_publication(change, run) for change in changes if change.rows or change.replaces]
-            if any(change.replaces for change in changes) and not self.context.scope:
-                await store.void_other_bookmarks()
             if run.complete:
                 await store.sweep_tables(state)
             else:
@@ -478,6 +476,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         store = self._open_store(task)
         while not await owners.commit_state(replace(await owners.load_state(), identity=task, is_shared=False)):
             pass
+        for other, state in await store.list_other_writers():
+            await other.forget_rows(state)
         while (state := await store.load_state()).published is None:
             state.take_over()
             await store.commit_state(state)

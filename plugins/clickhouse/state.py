@@ -123,14 +123,18 @@ class StateStore:
         )
         return [label.removeprefix(prefix) for (label,) in rows]
 
-    async def void_other_bookmarks(self) -> None:
-        """Remove the bookmarks of the other tasks in this destination, before their rows are replaced."""
+    async def list_other_writers(self) -> list[tuple["StateStore", State]]:
+        """List the other tasks that have left rows in this destination."""
         suffix = f" {self._table}"
         others = f"endsWith(label, {quote_text(suffix)}) AND id != '{self._key}'"
-        for (label,) in await self._select_rows(f"SELECT DISTINCT label FROM {STATE} WHERE {others}"):
-            store = StateStore(self._db, label.removesuffix(suffix), self._table)
-            while (state := await store.load_state()).bookmarks:
-                await store.commit_state(msgspec.structs.replace(state, bookmarks=""))
+        labels = await self._select_rows(f"SELECT DISTINCT label FROM {STATE} WHERE {others}")
+        stores = [StateStore(self._db, label.removesuffix(suffix), self._table) for (label,) in labels]
+        return [(store, state) for store in stores if (state := await store.load_state()).min_rows.get(self._table)]
+
+    async def forget_rows(self, state: State) -> None:
+        """Make the task new to its destination, because its rows are gone or are about to be replaced."""
+        blank = State(number=state.number, commits=state.commits, alterations=state.alterations + 1)
+        await self.commit_state(blank)
 
     async def read_state(self) -> State:
         """Return the state without changing anything. Its transfers may be unfinished."""

@@ -213,7 +213,10 @@ class TablePreparer:
         if not owner.unfenced:
             stored = await find_storage(self.db, name)
             owner.is_shared = stored is not None and stored.rows != 0
-        await owners.commit_state(owner)
+        lost = [] if owner.is_shared else await self.store.list_other_writers()
+        if await owners.commit_state(owner):  # so none of them has written since the table was found empty
+            for store, state in lost:
+                await store.forget_rows(state)
 
     async def _refuse_twin(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case."""

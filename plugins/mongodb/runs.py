@@ -20,7 +20,7 @@ from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, 
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
-from plugins.mongodb.staging import POSITIONS, match_run
+from plugins.mongodb.staging import POSITIONS, RUNS, match_run
 from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import read_history, record_deletions
@@ -63,6 +63,18 @@ async def track_refresh(target: Collection, context: SinkContext) -> bool:
     if context.generation > (await read_history(target, context.task)).generation:
         await tasks.update_one(task, {"$set": {"refresh": context.generation}})
     return await tasks.find_one({**task, "refresh": context.generation}) is not None
+
+
+async def forget_lost_writers(target: Collection, task: str) -> None:
+    """If a collection was dropped or emptied, forget its other tasks. New documents would hide the loss from them."""
+    database = target.database
+    others = {"collection": target.name, "task": {"$ne": task}, "min_documents": {"$gt": 0}}
+    tasks = await database[TASKS].distinct("task", others)
+    if tasks and not await target.find_one({}, {"_id": 1}):
+        for name in (POSITIONS, KEYS, RUNS, TASKS):
+            await database[name].delete_many(
+                {"collection": target.name, "task": {"$in": tasks}, "state": {"$ne": "open"}}
+            )
 
 
 async def mark_overwritten_keys(target: Collection, run: SinkContext, upserts: Sequence[Upsert], session: Any) -> None:

@@ -153,6 +153,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)
                 self._types = validation.list_declared_types(self._validator) | self.options.types
+            if not (scope or context.changes or context.consumed):
+                await runs.forget_lost_writers(self._target, context.task)
             if scope and not context.changes:
                 await scopes.open_collection(self._target, context.task, self.context.scope)
             if context.changes:

@@ -517,6 +517,9 @@ class Writer:
             min_rows.pop(table.name, None)
         if not self._context.scope:
             table.own.owner = "" if table.is_foreign(task) else task
+            if table.own.owner:  # so any rows of other tasks are gone, and the new ones must not hide that
+                lost = {name for name, other in state.tasks.items() if name != task and other.min_rows.get(table.name)}
+                state.tasks = {name: other for name, other in state.tasks.items() if name not in lost}
         if table.table is not None:
             if in_order:
                 grown = sum(table.write_in_order(chunk, key, task) for chunk in chunks or ())

@@ -64,6 +64,8 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
         return None
     if _is_joining(commit, state):
         return WriteKind.JOIN if columns else None
+    if state.has_other_writer and not rows:  # they may have lost their rows
+        return None
     starts_over = state.published is not None and state.history.generation != run.generation
     if publication is Publication.APPEND or (run.key and not starts_over):
         return WriteKind.ADD

@@ -155,6 +155,20 @@ class StateTables:
         rows = await self._db.fetch_rows(statement, name, self._scope["task"])
         return rows[0][0] if rows else ""
 
+    async def list_idle_writers(self, lock: str = "") -> set[Row]:
+        """List the other tasks that have left rows in the target and are between runs, each with its last run."""
+        counted = f"SELECT task FROM {self.quoted_names[COUNTS]} WHERE target = {PLACEHOLDER} AND min_rows > 0"
+        statement = (
+            f"SELECT task, run FROM {self.quoted_names[TARGETS]} WHERE task <> {PLACEHOLDER} "
+            f"AND target = {PLACEHOLDER} AND run = published AND task IN ({counted}) ORDER BY task{lock}"
+        )
+        return {*map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.target))}
+
+    async def remove_writer(self, task: str) -> None:
+        for name in self.quoted_names.values():
+            statement = f"DELETE FROM {name} WHERE task = {PLACEHOLDER} AND target = {PLACEHOLDER}"
+            await self._db.execute(statement, task, self.target)
+
     async def remove_other_writers(self) -> None:
         """Forget that other tasks fill the target, and let its rows count as a run that is older than any other."""
         for name in self.quoted_names.values():

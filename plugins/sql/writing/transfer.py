@@ -275,7 +275,11 @@ class RowTransfer:
                 moves.append(await self._plan_move(name, shards, key))
                 continue
             is_new = first or not self._ownership.has_claim(name, TableClaim.PUBLISHED)
-            if is_new or (not self._schemas.scope and await self._ownership.state.find_other_writer(name)):
+            is_shared = not self._schemas.scope and await self._ownership.state.find_other_writer(name)
+            if is_new and is_shared:  # none of the rows are its own
+                moves.append(await self._plan_move(name, shards, ()))
+                continue
+            if is_new or is_shared:
                 with self._names.blame(name):
                     await self._check_table_empty(name)
             move = await self._plan_move(name, shards, ())

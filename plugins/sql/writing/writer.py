@@ -231,10 +231,11 @@ class ShardWriter(SinkPart):
                 risk = "leave a transaction half applied" if self._key else "store records twice"
                 self.schemas.context.warn(f"a crash can {risk}: {reason}")
             may_join = self.context.mode == "append" and not (self.context.changes or self.table_per_stream)
-            is_exclusive = not (may_join or self._key or self.schemas.scope)
-            async with self.db.transaction():
-                if is_exclusive and (other := await self.state.find_other_writer(name)):
+            if not self.schemas.scope and await self.state.find_other_writer(name):
+                await self._forget_lost_rows(name)
+                if not (may_join or self._key) and (other := await self.state.find_other_writer(name)):
                     raise build_taken_error(f"table {name!r} of {self.db.label}", other, task)
+            async with self.db.transaction():
                 if self._key and self.on_delete != "keep" and not (self.context.changes or self.schemas.scope):
                     await self.ownership.add_claim(name, TableClaim.TRACKS)
                 await self.ownership.add_claim(name, TableClaim.OPENED)
@@ -242,6 +243,24 @@ class ShardWriter(SinkPart):
                 await self.state.upsert_row(TABLES, row, "run", "name")
             self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
+
+    async def _forget_lost_rows(self, name: str) -> None:
+        """If a shared table was dropped or emptied, forget its other tasks. New rows would hide the loss from them."""
+        if self.context.consumed or self.table_per_stream or await self._has_rows(name):
+            return
+        idle = await self.state.list_idle_writers()
+        if await self._has_rows(name):  # one of them has just published
+            return
+        async with self.db.transaction():
+            await self.ownership.remove_claims(name, TableClaim.PUBLISHED, "")
+            idle &= await self.state.list_idle_writers(self.db.for_update)
+            for task, _ in idle:
+                await self.state.remove_writer(task)
+        for task, _ in idle:
+            await self.schemas.drop_table(self.schemas.name_sibling(name, _name_internal_table(task, name)))
+
+    async def _has_rows(self, name: str) -> bool:
+        return await self.schemas.describe_table(name) is not None and await self.schemas.has_own_rows(name)
 
     async def create_empty_table(self, name: str, schema: Schema) -> None:
         """Give an empty stream its table, or its new types. If types are missing, the first record must choose them."""

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin import Record
+from collect_node.plugin.table_suite import SinkDriver
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
@@ -26,7 +27,7 @@ from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.plugins.databases import shared
 from tests.plugins.sql.writing.test_group_commit import PagesSource
-from tests.plugins.tables.targets import TARGETS, SqlTarget
+from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 __all__ = ["shared"]
 
@@ -126,6 +127,26 @@ async def test_a_table_that_a_task_replaces_or_of_another_tenant_is_refused(plac
     report = await place.run("second", make_rows("a", 3))
     assert report.code == ("" if first == "command" else "table-taken"), report.error
     assert [key for key, _ in place.read()] == ([1, 3] if first == "command" else [1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", [*SQL, "sqlalchemy", "clickhouse", "mongodb"])
+@pytest.mark.parametrize("mode", ["append", "replace"])
+async def test_new_rows_do_not_hide_that_a_table_was_dropped(
+    system: str, mode: str, request: pytest.FixtureRequest
+) -> None:
+    driver = SinkDriver(target := TARGETS[system](request.getfixturevalue))
+    await driver.load([{"id": 1, "v": 1}], "append", task="first")
+    if isinstance(target, MongoTarget):
+        with target.open_collection("items") as collection:
+            collection.drop()
+    else:
+        assert isinstance(target, SqlTarget)
+        target.fetch_rows("DROP TABLE items")
+    await driver.load([{"id": 2, "v": 2}], mode, task="second")
+    driver.expect_rows({2: 2}, "a dropped table refuses nobody")
+    async with driver.connect() as sink:
+        assert not (await sink.read_history("first")).run
 
 
 @run_on(*SQL, "clickhouse")
