@@ -475,7 +475,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if state.identity or self.context.scope:
             return history
         others = await self._run((await self._open_task(task)).folder.list_other_writers)
-        exists = others and await self._run((await self._open_table("")).load)
+        exists = bool(others) and await self._run((await self._open_table("")).load) is not None
         return replace(history, others=others) if exists else history
 
     async def write_identity(self, task: str, identity: str) -> None:

@@ -329,7 +329,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         owner = await self._call_store(self._find_owner, erasure.task)
-        remains = owner and await self._call_store(has_remains, self._store, erasure)
+        remains = bool(owner) and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
 
     async def shutdown(self) -> None:
