@@ -48,7 +48,8 @@ class HandoverDriver(TaskDriver):
         self._collect(*copy)
         steps = self._collect(*copy, "--save", file)
         assert (f"collect secrets set {MASK_SECRET}" in steps) == (self._case.transform == "mask")
-        assert "continues where the command ended" in self._collect("task", "apply", file)
+        assert "continues where the command ended" in steps
+        self._collect("task", "apply", file)
         self._id = self._main.get_task(self._name).id
 
     def _collect(self, *arguments: str) -> str:

@@ -344,6 +344,12 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     await sink.write_identity(task, encode_identity(identity))
     history = state.history
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
+    others = map(decode_identity, history.others.values())
+    if repeats and not job.fingerprints and any(other and other.is_command and other.run for other in others):
+        await plugins.notices.raise_alert(
+            "the sink has rows from an incremental `collect copy` with another name or region, whose cursor this task "
+            "does not continue; if both read the same source, these rows are stored twice"
+        )
     if repeats and _has_later_run(job, past, history):
         await plugins.notices.raise_alert(
             f"sink {facts.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "

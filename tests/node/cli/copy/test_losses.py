@@ -190,7 +190,7 @@ def test_a_refused_call_keeps_the_parts_of_a_single_file_and_is_refused_again() 
     run_sql("shop.db", "DELETE FROM t WHERE id = 1")
     shutil.rmtree(locate_state() / "copies")
     before = read_tree()
-    assert read_error(*arguments, code=2)[0] == "unconfirmed"
+    assert read_error(*arguments, "--where", "id > 0", code=2)[0] == "unconfirmed"
     assert read_tree() == before
     (owner,) = Path().rglob(OWNER_FILE)
     owner.write_text('{"version": 2, "task": "copy"}')
