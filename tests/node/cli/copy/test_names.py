@@ -42,7 +42,7 @@ def test_other_options_do_not_lift_the_hold_on_a_new_column() -> None:
     Path("people.csv").write_text("id,email\n1,private\n")
     read_result("task.toml")
     Path("people.csv").write_text("id,email,backup\n1,private,private\n")
-    assert "add --accept-new" in read_error("task.toml", "--set", "source.encoding=latin-1", code=2)[1]
+    assert "held back: backup" in read_result("task.toml", "--set", "source.encoding=latin-1").warnings[0]
     assert b"private" not in Path("c.db").read_bytes()
     read_result("task.toml", "--set", "source.encoding=latin-1", "--accept-new")
     assert b"private" in Path("c.db").read_bytes()
