@@ -49,6 +49,7 @@ def _find_login_options(table: Table, address: str, logins: dict[str, Connection
         options["password"] = login.password
         if "@" in login.url and "@" not in address:
             options["url"] = f"{login.url.partition('@')[0]}@{address.partition('://')[2]}"
+            options["password"] = logins.setdefault(options["url"], login).password
     return options
 
 

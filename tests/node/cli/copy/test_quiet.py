@@ -1,7 +1,9 @@
 """An ordinary night neither fails a job nor repeats its notes."""
 
 import json
+import os
 import shutil
+import subprocess
 import uuid
 from pathlib import Path
 
@@ -11,10 +13,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.node.cli.copy.conftest import locate_state, read_error, read_result, read_tree, run_copy
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
 from tests.node.cli.copy.test_losses import run_sql
 from tests.node.cli.copy.test_omissions import create_shop
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.slow
 INBOX = ("--set", "mode=incremental", "--set", "source.min_age=0")
@@ -23,7 +26,7 @@ DROP = ("--set", 'transform=[{"plugin": "fields", "drop": ["secret"]}]')
 
 @pytest.mark.parametrize(
     "options",
-    [pytest.param((), marks=pytest.mark.core), ("--incremental", "id", "--key", "id", "--where", "id > 0", *DROP)],
+    [(), ("--incremental", "id", "--key", "id", "--where", "id > 0", *DROP)],
 )
 def test_an_empty_inbox_is_no_error(options: tuple[str, ...]) -> None:
     arguments = ("in/*.csv", "copy.db", "--sink-table", "t", *INBOX, *options)
@@ -63,7 +66,7 @@ def test_numbers_of_another_type_keep_their_columns(sink: str) -> None:
     assert str(rows) == "[(1, 0.5), (2, 3.0), (None, 4.0)]"
 
 
-@pytest.mark.parametrize("options", [pytest.param((), marks=pytest.mark.core), ("--incremental", "id")])
+@pytest.mark.parametrize("options", [(), ("--incremental", "id")])
 def test_a_note_appears_when_it_is_new(options: tuple[str, ...]) -> None:
     def list_notes() -> list[str]:
         done = run_copy("shop.db", "copy.db", *options)
@@ -95,14 +98,13 @@ def test_a_failed_table_is_an_error_but_no_destination() -> None:
     assert "good" not in printed
 
 
-@pytest.mark.core
 def test_a_task_file_finds_its_passwords(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     password = uuid.uuid4().hex
     shop = create_database(postgresql, "CREATE TABLE t AS SELECT 7 AS id; GRANT SELECT ON t TO PUBLIC")
     run_psql(shop, "DO $$BEGIN CREATE ROLE locked LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END$$")
     run_psql(shop, f"ALTER ROLE locked PASSWORD '{password}'; GRANT ALL ON SCHEMA public TO PUBLIC")
     source = {"plugin": "sql", "url": shop.replace("postgres@", "locked@"), "table": "t"}
-    sink = {"plugin": "sql", "url": shop.replace("postgres@", ""), "table": "u", "mode": "append"}
+    sink = {"plugin": "sql", "url": shop.replace("postgres@", "") + "?sslmode=disable", "table": "u", "mode": "append"}
     Path("job.json").write_text(json.dumps({"source": source, "sink": sink}))
     Path("pgpass").write_text(f"*:*:*:locked:{password}\n")
     Path("pgpass").chmod(0o600)
@@ -113,9 +115,26 @@ def test_a_task_file_finds_its_passwords(postgresql: str, monkeypatch: pytest.Mo
     assert password not in str(read_tree(locate_state()))
     monkeypatch.setenv("PGPASSWORD", "not-this-one")
     assert "PGPASSWORD or ~/.pgpass" in read_error("job.json")[1]
+    enter_passwords([*COMMAND, "job.json", "--quiet"], [password] * 2)
+    assert run_psql(shop, "SELECT id FROM u") == ["7", "7"]
 
 
-@pytest.mark.parametrize("system", ["sqlite", pytest.param("duckdb", marks=pytest.mark.core), "postgresql", "mariadb"])
+def enter_passwords(command: list[str], passwords: list[str]) -> None:
+    keyboard, terminal = os.openpty()
+    with (
+        subprocess.Popen(command, stdin=terminal, stderr=terminal, start_new_session=True) as process,
+        open(keyboard, "r+b", buffering=0) as screen,
+    ):
+        os.close(terminal)
+        for password in passwords:
+            shown = b""
+            while b"Password for" not in shown:
+                shown += screen.read(1000)
+            screen.write(f"{password}\n".encode())
+        assert process.wait(HANG_TIMEOUT) == 0
+
+
+@pytest.mark.parametrize("system", ["sqlite", "duckdb", "postgresql", "mariadb"])
 def test_decimals_keep_their_scale_in_csv(system: str, request: pytest.FixtureRequest) -> None:
     rows = ["15.00,0.0000000100,1.500", "-899.90,0.0000000000,0.000"]
     create = "CREATE TABLE t (a decimal(12,2), b decimal(14,10), c decimal(30,3))"
