@@ -8,6 +8,7 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `cases`: the parts and their values. `plan`: the cases that cover every pair of values.
 - `model`: what the sink must hold. `outcomes`: which cases are refused, and which may stop.
 - `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
+- `days`, `test_days`: the write modes of `collect copy`, and the events of its second day under cron.
 - `test_migrations`: the same sources with `collect migrate`, which has no task.
 - `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_kafka`: their change streams through a topic into a mirror, which takes two tasks.
