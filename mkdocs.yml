@@ -60,6 +60,7 @@ nav:
           - Replace Debezium: guides/replace-debezium.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
+          - Cron, CI and containers: guides/cron-and-containers.md
           - Python and notebooks: guides/python-and-notebooks.md
           - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
