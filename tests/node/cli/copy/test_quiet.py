@@ -123,7 +123,7 @@ def enter_passwords(command: list[str], passwords: list[str]) -> None:
     keyboard, terminal = os.openpty()
     with (
         subprocess.Popen(command, stdin=terminal, stderr=terminal, start_new_session=True) as process,
-        open(keyboard, "r+b", buffering=0) as screen,
+        os.fdopen(keyboard, "r+b", buffering=0) as screen,
     ):
         os.close(terminal)
         for password in passwords:
