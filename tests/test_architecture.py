@@ -615,8 +615,6 @@ FOREIGN_PHRASES = {
     "out of range", "value in", "zero date", "Connect to ",
 }  # fmt: skip
 """These are searched in the messages of a database or a library. Some message of ours happens to have them too."""
-SEARCHED_NOTICES = {" was added as ", "the source went back"}
-"""The ledger stores the warnings and schema changes of a run only as texts. Do not add to this list."""
 
 
 def test_no_code_searches_our_own_messages(product: SyntaxNodes) -> None:
@@ -625,4 +623,4 @@ def test_no_code_searches_our_own_messages(product: SyntaxNodes) -> None:
     texts = "\n".join(text for _, text in list_texts(product))
     sentences = {phrase for phrase in phrases if re.search(r"[a-z]{2} [a-z]{2}|--[a-z]+-", phrase)}
     ours = {phrase for phrase in sentences if texts.count(phrase) > phrases[phrase]}
-    assert not sorted(ours - FOREIGN_PHRASES - SEARCHED_NOTICES)
+    assert not sorted(ours - FOREIGN_PHRASES)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from collect_node.plugin.faults import split_remedy
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.results import RunResult
@@ -128,7 +129,8 @@ class CopyFailed(ClientError):
         super().__init__("\n".join(lines))
         self.result = result
         self.code = result.error.code if result.error else "dead-letters"
-        self.remedy = next((line.partition("; ")[2] for line in lines if "; " in line), None)
+        fault = result.error.fault if result.error else None
+        self.remedy = next(filter(None, (split_remedy(line, fault)[1] for line in lines)), None)
 
 
 class NotInstalled(ClientError):

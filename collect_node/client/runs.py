@@ -17,7 +17,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from collect_node.client.errors import InvalidInput, ProblemError, Unreachable, WaitTimeout
-from collect_node.plugin.faults import extract_remedy
+from collect_node.plugin.faults import split_remedy
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import QUARANTINED, TERMINAL, Run, Task, explain_reload, is_same_run
 
@@ -197,7 +197,7 @@ def _explain_failure(task: Task) -> tuple[str, str, str | None]:
         return (
             error,
             (run and run.error_code) or "failed",
-            extract_remedy(*next(causes, (error, run.fault if run else None))) or None,
+            split_remedy(*next(causes, (error, run.fault if run else None)))[1] or None,
         )
     count = (run and run.records.dead) or task.dead_letters
     remedy = f"`collect task errors {ref}` lists them, and `collect task retry {ref} --dead-letters` replays them"

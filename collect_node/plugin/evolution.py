@@ -204,6 +204,7 @@ class SchemaEvolution:
         fold_case: Returns the same text for all names that mean the same column.
         is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
             checks and converts these values itself.
+        replaced: The columns of the rows that this run replaces. Adding one of them again is not reported.
 
     """
 
@@ -219,6 +220,7 @@ class SchemaEvolution:
         key: Collection[str] = (),
         fold_case: Callable[[str], str] = str,
         is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
+        replaced: Sequence[Field] = (),
     ) -> None:
         self._context = context
         self._choose_field = choose_field
@@ -230,6 +232,7 @@ class SchemaEvolution:
         self._has_destination = bool(stored.fields)
         self._is_verbatim = is_verbatim
         self._key = key
+        self._replaced = replaced
         self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
@@ -424,7 +427,11 @@ class SchemaEvolution:
             field = Field(field.name, named, field.nullable)
         # The rows that the destination has already get null in the new column.
         column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination, null_texts=()))
-        return self._change_column(column, "" if column.type == types.NULL else f"was added as {column.type}")
+        return self._change_column(column, self._describe_addition(column))
+
+    def _describe_addition(self, column: Field) -> str:
+        is_known = any(old.name == column.name and str(old.type) == str(column.type) for old in self._replaced)
+        return "" if is_known or column.type == types.NULL else f"was added as {column.type}"
 
     def _check_twin(self, new: str, existing: str) -> None:
         """A source that has both spellings needs both columns."""
@@ -440,8 +447,8 @@ class SchemaEvolution:
         widened = self._choose_field(replace(column, type=wider, native=native))
         if types.widen_type(widened.type, wider) != widened.type or widened.type == column.type:
             return column  # the sink has no such type, so the values that need it are refused
-        verb = "added as" if column.type == types.NULL else f"widened from {column.type} to"
-        return self._change_column(widened, f"was {verb} {widened.type}")
+        change = f"was widened from {column.type} to {widened.type}"
+        return self._change_column(widened, self._describe_addition(widened) if column.type == types.NULL else change)
 
     def _change_column(self, column: Field, change: str) -> Field:
         self._columns[self._fold_case(column.name)] = column

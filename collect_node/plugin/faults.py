@@ -75,6 +75,14 @@ _OLD_REASONS = {
     "waiting": "waits|waiting|paused: ",
     "log-risk": "the (log|queue) of the source|the source keeps its log",
 }
+_STORED_NOTICES = {
+    "added-column": r"(?:^|: )column (?P<column>.+?) was added as ",
+    "changed-table": r"\btable (?P<table>\S+)",
+    "comparison": r"(?s)^(?:(?P<stream>.*): )?(?P<cause>.*)",
+    "rewind": r"^(?P<finding>the source went back(?: in (?P<stream>.*))?: [^;]*; to dismiss [^;]*;)",
+    "table-warning": r"(?s)^table (?P<table>.+?): ",
+}
+"""Nodes store and send notices only as texts, as version 3.0.0 did. So these words are a format: do not change them."""
 
 
 def convert_old_reason(text: str) -> str:
@@ -82,10 +90,16 @@ def convert_old_reason(text: str) -> str:
     return next((code for code, pattern in _OLD_REASONS.items() if re.match(pattern, text)), "")
 
 
-def extract_remedy(text: str, fault: Fault | None) -> str:
-    """Return the remedy of an error. In a text that was raised in one piece or was cut, it follows the first "; "."""
+def parse_notice(kind: str, text: str) -> dict[str, str]:
+    """Return the parts of a notice of this kind; nothing if the text is of another kind."""
+    return match.groupdict("") if (match := re.search(_STORED_NOTICES[kind], text)) else {}
+
+
+def split_remedy(text: str, fault: Fault | None) -> tuple[str, str]:
+    """Return the problem and the remedy. A text that was raised in one piece or was cut is split at its first "; "."""
     length = fault.remedy_length if fault else 0
-    return text[-length:] if text[:-length].endswith(("; ", ". ")) else text.partition("; ")[2]
+    problem = text[:-length]
+    return (problem[:-2], text[-length:]) if problem.endswith(("; ", ". ")) else text.partition("; ")[::2]
 
 
 def convert_old_error(text: str | None) -> Fault:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import Name
 
 Severity = Literal["warning", "critical"]
@@ -14,12 +15,16 @@ Lifetime = Annotated[float, Meta(ge=1, le=90 * 86_400, description='Seconds, or 
 
 
 class AlertExample(msgspec.Struct, frozen=True):
-    """A task, node or site that an alert is about. For a task, `task` is its id. For a site, `site` is its name."""
+    """A task, node or site that an alert is about. For a task, `task` is its id. For a site, `site` is its name.
+
+    `fault`: the `text` as a value, if the task has failed or is blocked.
+    """
 
     name: str
     text: str
     task: str | None = None
     site: str | None = None
+    fault: Fault | None = None
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):

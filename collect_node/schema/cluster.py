@@ -86,6 +86,7 @@ class Concern(msgspec.Struct, kw_only=True):
     - `since`: when the answering node first saw it.
     - `failing`: some tasks cannot continue because of it.
     - `tenant`: the owner of the affected tasks, or null if it is about nodes.
+    - `code`: a stable word for the cause, such as "no-node", if it has one.
     """
 
     id: str
@@ -95,6 +96,7 @@ class Concern(msgspec.Struct, kw_only=True):
     since: str | None = None
     failing: bool = False
     tenant: str | None = None
+    code: str = ""
 
 
 HealthState = Literal["good", "impaired", "failing"]

@@ -336,6 +336,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
       makes fewer for little data. Null if `range.step` decides.
     - `limits`: those that the task sets.
     - `losses`: the rows of a deleted task of this name that the new one would replace. They need `yes=true`.
+    - `missing_tasks`: the names in `after` that no task has, each with its entry in `warnings`.
     """
 
     name: str | None
@@ -354,6 +355,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     shards: int | None = None
     limits: dict[str, Any] = {}
     losses: list[Loss] = []
+    missing_tasks: dict[str, str] = {}
 
 
 class Shard(msgspec.Struct, kw_only=True):
@@ -413,6 +415,7 @@ class Problem(msgspec.Struct, kw_only=True):
     """An error response (RFC 9457). `state_changed` is true if the failed request has changed something.
 
     With status 428, `losses` lists what the request would destroy. Repeat it with `yes=true` to accept that.
+    `fault` is the error of a source that has failed in a trial.
     """
 
     type: str
@@ -423,6 +426,7 @@ class Problem(msgspec.Struct, kw_only=True):
     state_changed: bool = False
     errors: list[ProblemItem] = []
     losses: list[Loss] = []
+    fault: Fault | None = None
 
 
 class RejectedLine(msgspec.Struct, kw_only=True):
@@ -640,7 +644,7 @@ class TaskExplanation(msgspec.Struct, kw_only=True):
     """Why a task does or does not make progress.
 
     `reasons` has the most important first. `nodes` says which nodes cannot run it, and why. `errors` has one line for
-    each cause.
+    each cause. `failed_sides` says where they arose: in the "source", the "sink" or both.
     """
 
     task: str
@@ -648,6 +652,7 @@ class TaskExplanation(msgspec.Struct, kw_only=True):
     reasons: list[str]
     nodes: list[dict[str, Any]]
     errors: list[str] = []
+    failed_sides: list[str] = []
 
 
 class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):

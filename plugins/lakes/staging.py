@@ -154,13 +154,14 @@ class RowBuffer:
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
         self._evolution = SchemaEvolution(
-            replace(table.context, report_schema_change=self._report_schema_change),
+            table.context,
             Schema(tuple(replace(field, nullable=True) for field in stored.fields)),
             choose_field=lambda field: choose_lake_column(type(table), field),
             overrides={name: types.parse_type(text) for name, text in table.options.types.items()},
             fixed={field.name for field in snapshot.list_fixed_columns()} if snapshot else (),
             fold_case=str.lower,
             key=stored.key,
+            replaced=snapshot.schema.fields if snapshot else (),
         )
         self._written: set[str] = set()
         self._exact_types: dict[str, str] = {}
@@ -170,12 +171,6 @@ class RowBuffer:
         self._deletes = 0
         self._partitions: set[tuple[Any, ...]] = set()
         self.buffered_bytes = 0
-
-    def _report_schema_change(self, change: str) -> None:
-        """A run that replaces the rows adds the columns of the sink again, which is no news."""
-        columns = self._snapshot.schema.fields if self._snapshot else ()
-        if not any(change == f"column {column.name} was added as {column.type}" for column in columns):
-            self._table.context.report_schema_change(change)
 
     def convert_batch(self, batch: Batch, *, is_delete: bool = False) -> tuple[pa.Table, pa.Array]:
         """Return the rows of a batch, and for each whether it is a delete. Raises RecordsRefused or Permanent."""

@@ -27,6 +27,7 @@ from collect_node.plugin.changes import (
     TableOrigin,
     TableState,
 )
+from collect_node.plugin.faults import parse_notice
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import (
     Alter,
@@ -119,8 +120,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def _list_problems(self, db: Mysql, server: MysqlServer) -> list[str]:
         """Only an attempt shows whether the user may read the log."""
-        problems = await server.list_missing_settings(db, self._database)
-        if server.variables["log_bin"] == "ON" and not any("GRANT" in problem for problem in problems):
+        problems = await server.find_missing_settings(db, self._database)
+        if server.variables["log_bin"] == "ON" and "privileges" not in problems:
             file, offset, *_ = await server.read_log_status(db)
             log = cast("Mysql", await connect_database(self.context, pooled=False))
             stream = await BinlogStream.open(log, file=file, offset=offset, timeout=self.options.timeout)
@@ -130,10 +131,10 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             except Permanent as error:
                 if error.code not in ("permission", "credentials"):
                     raise
-                problems.append(await mysql_server.explain_grant(db, "REPLICATION SLAVE", "*.*"))
+                problems["privileges"] = await mysql_server.explain_grant(db, "REPLICATION SLAVE", "*.*")
             finally:
                 await stream.close()
-        return problems
+        return [*problems.values()]
 
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         """Raise Permanent with each setting and privilege that is missing."""
@@ -175,7 +176,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             self._server = server
             self._label = db.label
             self._mirrors = context.changes.mirrors
-            self._require_nothing(db, await server.list_missing_settings(db, self._database))
+            self._require_nothing(db, [*(await server.find_missing_settings(db, self._database)).values()])
             if position is None:
                 await self.require_named_tables(db)
                 position = ChangePosition(log=await server.find_start(db), warnings=await server.list_risks(db))
@@ -466,7 +467,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         async with self.borrow_connection() as db:
             names = [*filter(selects, await self.list_table_names(db))]
             tables = await self._catalog.list_tables(db, names, known, self._position.log.offset)
-        others = [text for text in self._position.warnings if not text.startswith("table ")]
+        others = [text for text in self._position.warnings if not parse_notice("table-warning", text)]
         self._position.warnings = others + [
             f"table {name}: {table.warning}" for name, table in tables.items() if table.warning
         ]

@@ -87,19 +87,19 @@ class MysqlServer(NamedTuple):
         logged, wanted = (dict(gtid.rsplit("-", 1) for gtid in text.split(",") if gtid) for text in (state, gtids))
         return all(int(logged.get(origin, -1)) >= int(number) for origin, number in wanted.items())
 
-    async def list_missing_settings(self, db: Mysql, database: str) -> list[str]:
-        """Name each setting and privilege that is missing, with its remedy."""
+    async def find_missing_settings(self, db: Mysql, database: str) -> dict[str, str]:
+        """Return the problem and its remedy for each wrong setting, and for missing "privileges"."""
         variables = self.variables
-        problems = []
+        problems = {}
         if variables["log_bin"] != "ON":
-            problems.append("the server writes no binary log; set log_bin in its configuration, and restart it")
+            problems["log_bin"] = "the server writes no binary log; set log_bin in its configuration, and restart it"
         if (value := variables["binlog_format"]) != "ROW":
-            problems.append(
+            problems["binlog_format"] = (
                 f"the binary log does not name each changed row (binlog_format = {value}); set binlog_format = ROW on "
                 "the server: run `SET GLOBAL binlog_format = 'ROW'`, and add it to the configuration"
             )
         if variables.get("log_replica_updates", variables.get("log_slave_updates")) == "OFF" and await _is_replica(db):
-            problems.append(
+            problems["log_slave_updates"] = (
                 "the server is a replica that does not log the changes of its primary; set log_slave_updates in its "
                 "configuration and restart it, or follow the primary"
             )
@@ -108,10 +108,10 @@ class MysqlServer(NamedTuple):
         except Permanent as error:
             if error.code != "permission":
                 raise
-            return [*problems, await explain_grant(db, "REPLICATION SLAVE, REPLICATION CLIENT", "*.*")]
+            return problems | {"privileges": await explain_grant(db, "REPLICATION SLAVE, REPLICATION CLIENT", "*.*")}
         if database not in status[2].split(",") if status[2] else database in status[3].split(","):
             option = "add it to binlog_do_db" if status[2] else "remove it from binlog_ignore_db"
-            problems.append(f"the binary log leaves out the database {database}; {option}, and restart the server")
+            problems["filter"] = f"the binary log leaves out the database {database}; {option}, and restart the server"
         return problems
 
     async def list_risks(self, db: Mysql) -> list[str]:

@@ -255,7 +255,6 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             await self.require_named_tables(db)
             tables = await self._read_tables(db, await self.list_table_names(db))
             followed = [table for table in tables if not changes.get_rules(table.name).skip]
-            problems = await self._slot.list_missing_settings(db, followed)
             is_listed = not self._slot.owns_publication and await self._slot.has_publication(db)
             refused = {}
             for table in followed if changes.refuses_tables else ():
@@ -264,9 +263,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                     reasons.append(self._slot.explain_unpublished(db, table))
                 if any(reasons):
                     refused[table.name] = ". Also, ".join(filter(None, reasons))
-            problems += self.explain_refused_tables(refused)
-            if problems:
-                raise Permanent(f"{db.label}: " + ". Also, ".join(problems), code="server")
+            await self._slot.require_settings(db, followed, self.explain_refused_tables(refused))
             risks = await self._slot.list_risks(db, is_temporary=self.options.temporary_slot)
         return ChangePreview(
             keys={table.name: table.key for table in sorted(tables, key=lambda table: table.name)}, warnings=risks
@@ -301,8 +298,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if position is None:
                 await self.require_named_tables(db)
             names = [name for name in await self.list_table_names(db) if not context.changes.get_rules(name).skip]
-            if missing := await slot.list_missing_settings(db, await self._read_tables(db, names)):
-                raise Permanent(f"{db.label}: " + ". Also, ".join(missing), code="server")
+            await slot.require_settings(db, await self._read_tables(db, names))
             log = cast("Postgresql", await connect_database(self.context, pooled=False, replication=True))
             self._stream = stream = ReplicationStream(log, self.options.timeout)
             system, timeline, end, database = await stream.run_command("IDENTIFY_SYSTEM")
@@ -732,8 +728,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         async with self.borrow_connection() as db:
             names = [*filter(selects, await self.list_table_names(db))]
             tables = await self._read_tables(db, names)
-            if missing := await self._slot.list_missing_settings(db, tables):
-                raise Permanent(f"{db.label}: " + ". Also, ".join(missing), code="server")
+            await self._slot.require_settings(db, tables)
             problems = await self._slot.update_publication(db, tables)
             if any(table.membership is None and not table.find_problem() for table in tables):
                 tables = await self._read_tables(db, names)

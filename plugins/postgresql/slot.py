@@ -37,8 +37,8 @@ class ReplicationSlot:
     publication: str
     owns_publication: bool
 
-    async def list_missing_settings(self, db: Database, tables: Sequence[CatalogTable]) -> list[str]:
-        """Name each setting or privilege that the task lacks, with the statement that provides it."""
+    async def require_settings(self, db: Database, tables: Sequence[CatalogTable], others: Sequence[str] = ()) -> None:
+        """Raise Permanent with each setting or privilege that the task lacks, and with the problems in `others`."""
         [[version, level, standby, may_replicate, may_create, user, slots]] = await db.fetch_rows(_SETTINGS, self.name)
         publication = await db.fetch_rows(_PUBLICATION, self.publication)
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables if table.is_safe_to_publish)
@@ -65,7 +65,13 @@ class ReplicationSlot:
                 for complete, via_root in publication
             ),
         }
-        return [text for text, holds in checks.items() if not holds]
+        if problems := [*(text for text, holds in checks.items() if not holds), *others]:
+            needs_publication = self.owns_publication and not publication and (standby or not may_publish)
+            raise Permanent(
+                f"{db.label}: " + ". Also, ".join(problems),
+                code="server",
+                fault=Fault(remedies=(_USE_PUBLICATION.name,) if needs_publication else ()),
+            )
 
     async def list_risks(self, db: Database, *, is_temporary: bool) -> list[str]:
         """Name the settings with which a slot can harm the source."""

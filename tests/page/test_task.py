@@ -351,6 +351,7 @@ async def test_a_scheduled_task_whose_run_failed_is_shown_as_failing(shop: Shop)
     await shop.inspect("task-failing", "The last run failed", "#/tasks/stock")
     assert await shop.tab.page.locator(".task-head .state").first.get_attribute("data-state") == "failing"
     await shop.tab.wait_for_text("PostgreSQL shop")
+    await shop.tab.wait_for_text("Check the connection shop")
     await shop.inspect("task-runs", "Errors and warnings", "#/tasks/stock/runs")
     assert await shop.tab.page.locator('.lane [data-state="failed"]').first.get_attribute("height") == "5.000%"
 

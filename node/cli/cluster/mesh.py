@@ -16,7 +16,6 @@ from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
-from collect_node.schema.tasks import NO_NODE
 from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
@@ -172,7 +171,7 @@ async def _fetch_diagnoses(client: AsyncClient) -> list[Diagnosis]:
 
 def _diagnose_concern(concern: Concern) -> Diagnosis:
     """Rate a concern. A failed run is only a warning: it does not mean that the mesh is set up wrongly."""
-    is_problem = concern.failing and (concern.tenant is None or NO_NODE in concern.what)
+    is_problem = concern.failing and (concern.tenant is None or concern.code == "no-node")
     return Diagnosis(
         check="tasks" if concern.tenant else "mesh",
         state="problem" if is_problem else "warning",

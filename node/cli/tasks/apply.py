@@ -131,12 +131,12 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
     tenant, name = _identify_task(spec)
     if (stored := await client.find_task_by_spec(spec)) is None:
         (new,) = await client.plan_task(spec)
-        missing = tuple(f"waits for the task {task.name.partition('.')[0]}," for task in earlier)
+        resolved = {new.missing_tasks.get(task.name.partition(".")[0]) for task in earlier}
         return TaskPlan(
             name=name,
             tenant=tenant,
             action="create",
-            warnings=[warning for warning in new.warnings if not warning.startswith(missing)],
+            warnings=[warning for warning in new.warnings if warning not in resolved],
             losses=new.losses,
         )
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):

@@ -8,7 +8,6 @@ import msgspec
 
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plugin.remedies import Phrase
-from collect_node.plurals import format_count
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
@@ -612,4 +611,5 @@ def _describe_failure(run: LiveRun) -> str:
     failed = run.list_failed_shards()
     if not failed:
         return run.explain_publish_blocker()
-    return f"{len(failed)} of {format_count(len(run.shards), 'shard')} failed: {failed[0].error}"
+    share = f"{len(failed)} of {len(run.shards):,} shards failed: " if len(run.shards) > 1 else ""
+    return share + failed[0].error

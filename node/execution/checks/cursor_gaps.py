@@ -7,10 +7,10 @@ to record, so there only the run warns in which a sink adds the column.
 A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so every run warns.
 """
 
-import re
 import textwrap
 from collections.abc import Sequence
 
+from collect_node.plugin.faults import parse_notice
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
 from node.execution.checks.rewinds import check_gaps, format_gap
@@ -25,7 +25,6 @@ COLUMNS_KEY = "\ncolumns"
 """In the source state, beside the keys of the source."""
 MAX_NAMES_LENGTH = 80
 """Characters. A longer list of columns would push the remedy out of the warning."""
-_ADDED_COLUMN = re.compile(r"(?:^|: )column (.+?) was added as ")
 
 
 def check_planned_gaps(run: PlannedRun) -> None:
@@ -47,8 +46,8 @@ def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
-    added = [match[1] for text in plugins.notices.pending.schema_changes if (match := _ADDED_COLUMN.search(text))]
-    for gap in _describe_new_columns(plugins, [name for name in added if name != DELETED_AT]):
+    added = [parse_notice("added-column", text).get("column") for text in plugins.notices.pending.schema_changes]
+    for gap in _describe_new_columns(plugins, [name for name in added if name and name != DELETED_AT]):
         _warn_of_gap(plugins.facts, plugins.notices, gap)
 
 

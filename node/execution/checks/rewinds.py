@@ -4,14 +4,13 @@ That happens when it is restored from a backup, and its new rows are then missed
 deleted, so it is a warning that the user can dismiss. The warning ends when the source reaches the cursor again, unless
 a run has seen it rise below the cursor: those rows are missing for good.
 
-The text has no values of records, so a site may pass it on.
+The text has no values of records, so a site may pass it on. It finds the text with `parse_notice`.
 
 A source that `ReadsOffsets` finds its gaps itself, and `cursor_gaps` finds others. Their warnings last and are
 dismissed in the same way.
 """
 
 import hashlib
-import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -30,7 +29,6 @@ MAX_GAPS = 5
 """Only the latest gaps are kept. A task that stays behind the retention of its source finds one in every run."""
 KIND = "rewind"
 """Begins the id of each warning. In `expect.dismiss`, it stands for all of them."""
-WARNING = re.compile(r"the source went back( in (?P<stream>.*))?: [^;]*; to dismiss [^;]*;")
 
 
 class Rewind(msgspec.Struct, frozen=True):

@@ -3,6 +3,7 @@
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
+from collect_node.plugin.faults import convert_old_reason, split_remedy
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from node.core.task_view import format_timestamp
@@ -20,14 +21,14 @@ def summarize_alert(alert: AlertGroup) -> str:
     first = alert.examples[0]
     count = alert.count - alert.muted or alert.count
     if not first.name:
-        return first.text.partition("; ")[0]
+        return split_remedy(first.text, first.fault)[0]
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
     if first.site:
         return f"site {who}: {alert.cause}" if count == 1 else f"{count:,} sites: {alert.cause}"
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
-    what = first.text.partition("; ")[0] if alike and quotable else alert.cause
+    what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
     return f"{who}{' failed' if alert.rule == 'failed' else ''}: {what}"
 
 
@@ -35,8 +36,9 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     """Describe an alert about tasks or sites for the health of the mesh. A site cannot make the mesh fail."""
     tenant = f"tenant {alert.tenant}: " if name_tenant and alert.tenant != "default" else ""
     several = (alert.count - alert.muted or alert.count) > 1
-    is_site = alert.examples[0].site is not None
-    remedy = "" if several or is_site else alert.examples[0].text.partition("; ")[2]
+    first = alert.examples[0]
+    is_site = first.site is not None
+    remedy = "" if several or is_site else split_remedy(first.text, first.fault)[1]
     return Concern(
         id=f"alert {alert.id}",
         what=tenant + ("" if several or is_site else "task ") + summarize_alert(alert),
@@ -44,6 +46,7 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
         since=format_timestamp(int(alert.since.timestamp() * 1000)),
         failing=alert.severity == "critical" and not is_site,
         tenant=alert.tenant,
+        code=first.fault.code if first.fault else convert_old_reason(first.text),
     )
 
 

@@ -15,7 +15,7 @@ The times are kept in memory, so they start again when a task moves to another s
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from collect_node.plugin.faults import convert_old_error
+from collect_node.plugin.faults import Fault, convert_old_error
 from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
@@ -89,13 +89,11 @@ class StallDetector:
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
         name = task.group.name or str(task.id)
         if blocked := explain_blocked_task(self._core, task):
-            yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)))
+            yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)), blocked[1])
         elif task.desired.paused:
             return
-        elif outage := _find_outage(task):
-            cause, error = outage
-            example = AlertExample(name, error[:MAX_TEXT_LENGTH], str(task.id))
-            yield Symptom(task.tenant, "stalled", cause, example, "critical")
+        elif outage := _find_outage(task, name):
+            yield outage
         elif reason := self._explain_stall(task):
             yield self._build_stall_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
 
@@ -117,7 +115,9 @@ class StallDetector:
             decode_spec(ledger.get_spec(group.batch, first)), entry.roots, entry.origin
         )
         if reason := self._core.steward.leasing.explain_no_node(needs):
-            yield _build_blocked_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
+            yield _build_blocked_symptom(
+                group.tenant, _build_task_example(group, first, reason), "no-node", len(group.pending)
+            )
         elif reason := self._explain_queue_wait(group.tenant, self._track_progress(group, (len(group),), 0)):
             yield self._build_stall_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
 
@@ -167,19 +167,22 @@ class StallDetector:
         return Symptom(tenant, "stalled", cause[:MAX_TEXT_LENGTH], example, tasks=tasks)
 
 
-def _find_outage(task: LiveTask) -> tuple[str, str] | None:
-    """Return the cause and the error of a continuous task whose source or sink is unavailable."""
+def _find_outage(task: LiveTask, name: str) -> Symptom | None:
+    """Report a continuous task whose source or sink is unavailable."""
     if task.run is None or not task.effective.is_continuous:
         return None
     for shard in task.run.shards.list_begun_shards():
         is_retried = read_wall_ms() < shard.retry_ms + RECOVERY_SECONDS * 1000
         if is_retried and is_outage(shard.code) and (fault := shard.fault or convert_old_error(shard.error)).side:
-            return f"the {fault.side} {fault.plugin} is unavailable", shard.error
+            example = AlertExample(name, shard.error[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
+            return Symptom(
+                task.tenant, "stalled", f"the {fault.side} {fault.plugin} is unavailable", example, "critical"
+            )
     return None
 
 
-def _build_blocked_symptom(tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
-    example = AlertExample(example.name, example.text[:MAX_TEXT_LENGTH], example.task)
+def _build_blocked_symptom(tenant: str, example: AlertExample, code: str, tasks: int = 1) -> Symptom:
+    example = AlertExample(example.name, example.text[:MAX_TEXT_LENGTH], example.task, fault=Fault(code=code))
     return Symptom(tenant, "blocked", example.text, example, "critical", tasks=tasks)
 
 

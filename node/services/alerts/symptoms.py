@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node.grouping import group_by
+from collect_node.plugin.faults import Fault, parse_notice
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.change_view import find_change_position
@@ -51,12 +52,6 @@ def hash_to_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def _find_load_failure(task: LiveTask) -> str:
-    """Return the error of the last run over the source, if it or some of its streams have failed."""
-    last = task.find_last_load()
-    return last.error if last is not None and last.state in ("failed", "partial") else ""
-
-
 def _list_run_warnings(task: LiveTask) -> list[str]:
     """List the warnings of the last run, and the values that it has not stored exactly."""
     if (last := task.find_last_load()) is None:
@@ -75,8 +70,10 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         yield from _find_differences(task)
         return
 
-    def build_symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
-        example = AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id))
+    def build_symptom(
+        rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning", fault: Fault | None = None
+    ) -> Symptom:
+        example = AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
         return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
 
     if (reason := task.desired.quarantine) and (task.recurring or task.find_next_request()):
@@ -92,9 +89,9 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         return
     runs = list(task.past.recent.values())
     has_failed = bool(runs) and runs[-1].fact.state == "failed"
-    error = runs[-1].fact.error if has_failed else _find_load_failure(task)
-    if (has_failed or error) and not task.is_streaming:
-        yield build_symptom("failed", normalize_error(error), error, severity="critical")
+    last = runs[-1].fact if has_failed else task.find_last_load()
+    if last and (has_failed or (last.error and last.state in ("failed", "partial"))) and not task.is_streaming:
+        yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
     if late := task.measure_lateness(now_ms):
@@ -123,7 +120,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     last = runs[-1]
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
     for finding, (count, _, _) in last.totals.changed.items():
-        stream, _, cause = finding.rpartition(": ")
+        stream, cause = parse_notice("comparison", finding).values()
         text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only stream"
         findings.setdefault(cause, []).append(text)
     for cause, texts in findings.items():
@@ -140,7 +137,9 @@ def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
         return False
     new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
     scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
-    is_equal = new.state == "succeeded" and all(finding.endswith(REPAIRED) for finding in new.totals.changed)
+    is_equal = new.state == "succeeded" and all(
+        parse_notice("comparison", finding)["cause"] == REPAIRED for finding in new.totals.changed
+    )
     has_rows = scope.streams in ([], needed.streams) and scope.site in ("", needed.site)
     covers = has_rows and (needed.quick or not scope.quick)
     return is_equal and covers and new.started_ms > old.started_ms

@@ -330,7 +330,7 @@ class TaskControls:
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             options = ControlOptions(spec=spec.data, reload=reload, confirmed=confirmed)
             reply = await self._apply_change(change, "replace", options)
-        reply.value.warnings += [*spec.hints, *warnings]
+        reply.value.warnings += [*spec.hints, *warnings.values()]
         return reply
 
     @patch("/v1/tasks/{id}", body=PatchBody, body_required=True, **_CHANGE_WITH_BODY)

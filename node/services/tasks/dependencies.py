@@ -44,13 +44,15 @@ class UpstreamReader:
         self._changing = asyncio.Lock()
 
     @contextlib.asynccontextmanager
-    async def check_dependencies(self, specs: Sequence[CheckedSpec]) -> AsyncIterator[list[str]]:
-        """Raise Refused if the tasks of one file would close a cycle. Yields warnings; store the tasks in the block.
+    async def check_dependencies(self, specs: Sequence[CheckedSpec]) -> AsyncIterator[dict[str, str]]:
+        """Raise Refused if the tasks of one file would close a cycle. Store the tasks in the block.
+
+        Yields a warning for each name in `after` that no task has.
 
         Two nodes may each accept half of a cycle at the same moment. Its tasks then say so, and do not start.
         """
         if not (after := specs[0].spec.after):
-            yield []
+            yield {}
             return
         async with self._changing:
             known: TasksByName = {}
@@ -60,7 +62,7 @@ class UpstreamReader:
                 raise build_validation_error([ProblemItem(pointer="/after", message=cycle, remedy="remove one link")])
             if problem := _explain_site_tasks(after, known):
                 raise build_validation_error([ProblemItem(pointer="/after", message=problem)])
-            yield [_describe_missing_task(name) for name in after if not known[name]]
+            yield {name: _describe_missing_task(name) for name in after if not known[name]}
 
     async def watch_upstream_tasks(self) -> None:
         """Keep `LiveTask.upstream` up to date, for the tasks that this node stewards."""

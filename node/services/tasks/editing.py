@@ -62,7 +62,7 @@ class TaskEdits:
             raise build_refusal(409, "identity", OTHER_IDENTITY)
         require_same_kind(before, after)
         async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:
-            warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
+            warnings = [*checked.hints, *upstream_warnings.values(), *list_credential_warnings(after)]
         with refuse_invalid_spec():
             queue = self.submits.check_queues[caller.tenant]
             plan = await queue.run_check(lambda: self._build_plan(current, before, after, reload=reload))

@@ -20,7 +20,7 @@ from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
 from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
-from node.problems import build_refusal
+from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.control import explain_start_over, should_start_over
@@ -72,7 +72,8 @@ class TaskPreviews:
             plans = [await self._plan_task(checked, force=force) for checked in specs]
         for plan, checked in zip(plans, specs, strict=True):
             if after := checked.spec.after:
-                plan.warnings += [f"it runs only when {', '.join(after)} has succeeded", *warnings]
+                plan.warnings += [f"it runs only when {', '.join(after)} has succeeded", *warnings.values()]
+                plan.missing_tasks = warnings
         return plans
 
     async def _check_name_conflict(self, checked: CheckedSpec) -> None:
@@ -220,7 +221,9 @@ class TaskPreviews:
         if report.state == "stopped":
             raise build_refusal(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
         if report.state != "done":
-            raise build_refusal(422, "source-failed", report.error)
+            raise Refused(
+                msgspec.structs.replace(build_problem(422, "source-failed", report.error), fault=report.fault)
+            )
         return msgspec.convert(report.result, Sample)
 
 

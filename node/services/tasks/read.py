@@ -396,6 +396,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
         errors=summarize_errors(errors),
+        failed_sides=sorted({error.fault.side for error in errors if error.fault and error.fault.side}),
     )  # fmt: skip
 
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import heapq
 import math
-import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.faults import parse_notice
 from collect_node.schema.tasks import (
     LogEntry,
     Run,
@@ -500,5 +500,5 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
 
 def _find_changed_table(text: str, names: Collection[str]) -> str | None:
     """Return the table that a schema change concerns. The text may name its copy, such as "orders_history"."""
-    named = match[1] if (match := re.search(r"\btable (\S+)", text)) else ""
+    named = parse_notice("changed-table", text).get("table", "")
     return max((name for name in names if name in named), key=len, default=None)

@@ -248,7 +248,7 @@ class TaskSubmits:
                 specs, key=key, durability=durability, force=force, confirmed=confirmed
             )
         for task in submitted.tasks:
-            task.warnings += warnings
+            task.warnings += warnings.values()
         return submitted
 
     async def _create_tasks(

@@ -9,9 +9,11 @@ import msgspec
 import pytest
 
 from collect_node import AsyncClient
+from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
+from collect_node.schema.copy import CopyFailure, CopyResult
 from collect_node.schema.tasks import Task
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
@@ -85,6 +87,9 @@ async def test_a_semicolon_in_a_name_does_not_begin_the_remedy(client: AsyncClie
     assert "a; odd name" in str(result.error)
     assert result.remedy
     assert not result.remedy.startswith("odd name")
+    task = await client.get_task("odd")
+    failure = CopyFailure(code="failed", message=str(task.last_error), fault=task.last_fault)
+    assert CopyFailed(CopyResult(state="failed", error=failure)).remedy == result.remedy
 
 
 async def test_a_reason_has_a_code_even_from_a_node_of_version_3(client: AsyncClient, node: RunningNode) -> None:

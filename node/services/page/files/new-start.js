@@ -9,7 +9,7 @@ import { drawField, drawProblem, drawSelect } from './form.js';
 import { icon } from './icons.js';
 import { tryTask } from './preview.js';
 import { storeSecrets } from './secrets.js';
-import { count, prose } from './show.js';
+import { capitalize, count, formatError, prose } from './show.js';
 
 const SCHEDULES = [
   ['every 1m', 'Every minute'],
@@ -197,13 +197,12 @@ async function checkServer(wizard, checkAgain) {
     const { warnings } = await tryTask(wizard.buildTask());
     return [
       h('p.notice.good', null, 'The server is ready for change data capture.'),
-      warnings.map((warning) => h('div.notice.remedies', null, drawRemedy(warning))),
+      warnings.map((warning) => h('div.notice.remedies', null, drawRemedy(capitalize(warning)))),
     ];
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    const publication = /set publication = "(\w+)"/.exec(error.message)?.[1];
-    if (publication) {
-      wizard.draft.run.publication = publication;
+    if (error.remedies.includes('source.publication')) {
+      wizard.draft.run.publication = 'collect'; // the name in the statement that the error proposes
       wizard.update();
     }
     const again = h('div.actions', null, h('button', { type: 'button', onclick: checkAgain }, 'Check again'));
@@ -225,16 +224,15 @@ function drawPublication(wizard) {
 
 function drawServerProblem(problem) {
   if (problem.errors.length) return drawProblem(problem);
-  const causes = problem.message.replace(/^source \S+: (\S+: )?/, '').split('. Also, ');
   return h('div.notice.bad.remedies', { role: 'alert' },
     h('strong', null, 'The server is not ready for change data capture.'),
-    causes.map(drawRemedy));
+    drawRemedy(formatError(problem.message)));
 }
 
 /** Draw a message of the API. Each statement in it becomes a block that can be copied. */
 function drawRemedy(message) {
   const parts = message.split(STATEMENT);
-  const drawText = (text) => text && h('p', null, prose(text.replace(/^, /, '').replace(/^the /, 'The ')));
+  const drawText = (text) => text && h('p', null, prose(text.replace(/^[,.] /, '')));
   return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, part.replace(/;?$/, ';')) : drawText(part))));
 }
 

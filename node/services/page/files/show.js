@@ -45,9 +45,8 @@ export const duration = (seconds) => {
 /** Begin a text with a capital letter, unless it begins with a name such as `wal_level` or `orders.csv`. */
 export const capitalize = (text) => (/^\w+[_.]\w/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
-/** Put the error of a run into the words of the page, which names neither plugins nor a single shard. */
+/** Put the error of a run into the words of the page, which names no plugins. */
 export const formatError = (text) => capitalize(text
-  .replace(/^1 of 1 shard failed: /, '')
   .replace(/^(source|sink) [\w-]+: /, (_, side) => (side === 'sink' ? 'destination: ' : 'source: ')));
 
 /** Format an instant in full, in the user's time zone. */

@@ -61,10 +61,12 @@ function renderFailure(task, why) {
   const hasFailed = !isStreaming(task) && (task.last_run === 'failed' || task.last_error);
   if (!isRetrying && !hasFailed) return null;
   const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
+  const sides = isRetrying || !task.last_fault ? why.failed_sides : [task.last_fault.side];
   const outcome = task.last_run === 'partial' ? 'The last run failed in part' : 'The last run failed';
   return h('section.notice.bad', null,
     h('h2', null, isRetrying ? 'This run has errors, and is trying again' : outcome),
-    causes.slice(0, 5).map((cause) => h('p', null, renderSentence(formatError(cause)), ' ', linkCulprit(task, cause))));
+    causes.slice(0, 5).map((cause) => h('p', null, renderSentence(formatError(cause)))),
+    sides.map((side) => linkCulprit(task, side)));
 }
 
 /** Show cause and remedy in full, because the list of streams cuts them off. A run that ends fails with them. */
@@ -75,11 +77,10 @@ function renderStoppedTables(task) {
 }
 
 /** Link to the connection of the source or the destination that has failed. It can be tested and repaired there. */
-function linkCulprit({ spec, tenant }, cause) {
-  const side = /(?:^|: )(source|sink) [\w-]+: /.exec(cause)?.[1];
+function linkCulprit({ spec, tenant }, side) {
   const { connection } = { source: spec.source, sink: spec.sink.length === 1 && spec.sink[0] }[side] || {};
   const href = `#/connections/${connection}?tenant=${tenant}`;
-  return connection && h('a', { href }, `Check the connection ${connection}`);
+  return connection && h('p', null, h('a', { href }, `Check the connection ${connection}`));
 }
 
 function renderWaiting(task, why) {

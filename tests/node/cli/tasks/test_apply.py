@@ -120,6 +120,13 @@ def test_a_link_between_two_tasks_can_be_reversed(mesh: RunningNode, capsys: Cap
     assert show_task(capsys, "git-up")["spec"]["after"] == ["git-down"]
 
 
+def test_a_plan_warns_only_of_upstream_tasks_without_a_file(mesh: RunningNode, capsys: Capture) -> None:
+    write_tasks("tasks", head=YEARLY, tail={"after": ["git-head", "git-absent"]})
+    printed = "".join(run_cli(capsys, "task", "apply", "tasks", "--plan"))
+    assert "git-absent, which does not exist" in printed
+    assert "git-head, which does not exist" not in printed
+
+
 def test_a_plan_fails_if_it_would_destroy_rows(mesh: RunningNode, capsys: Capture) -> None:
     (mesh.root / "git.jsonl").write_text('{"n": 1, "m": 1}\n')
     task = {"source": {"plugin": "jsonl", "path": "git.jsonl"}, "sink": {"plugin": "jsonl", "path": "git"}}
