@@ -235,6 +235,7 @@ class Follower(Copier):
         if self._has_temporary_slot and self._options.streams:
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
         if self._has_temporary_slot:
+            self._refuse_taken_copy()  # only a refresh that the user has asked for lifts this
             self._options = dataclasses.replace(self._options, full_refresh=True)
         is_restored = await self._restore_state()
         await super()._prepare_run()

@@ -18,6 +18,7 @@ from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
+from tests.plugins.tables.targets import ClickHouseTarget
 
 pytestmark = pytest.mark.slow
 ONCE = ("--follow", "--set", "source.idle_timeout=0.1")
@@ -154,3 +155,13 @@ def test_mongodb_continues_with_a_mask_key(mongodb: str, monkeypatch: pytest.Mon
         client[name].a.insert_one({"n": 2, "mail": "ada@example.org", "copied": "ada@example.org"})
         catch_up(*copy)
         assert (mirror.distinct("n"), len(mirror.distinct("mail")), mirror.distinct("copied")) == ([-1, 2], 1, [])
+
+
+def test_a_journal_sink_continues(shop: str, clickhouse: int) -> None:
+    target = ClickHouseTarget(clickhouse)
+    copy = (shop, target.locate_table("a")["url"], "--keep-slot")
+    with follow_source(*copy):
+        target.fill_column("a", "mail", "kept")
+    run_psql(shop, "INSERT INTO a VALUES (2, 'new')")
+    catch_up(*copy)
+    assert sorted(row["mail"] for row in target.read_table("a")) == ["kept", "new"]
