@@ -272,7 +272,7 @@ class TaskInspector:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
-        streams = []
+        streams: list[InspectedStream] = []
         table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
         is_folder = not (changes.interleaves_tables or changes.publishes)
         if not (is_folder or (changes.mirrors and has_placeholder(table))):

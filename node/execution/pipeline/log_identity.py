@@ -15,6 +15,7 @@ from node.execution.pipeline.bookmarks import create_mask_cipher, hash_parts
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import drop_operational_options
 from node.spec.streams import hash_stream_rules
+from plugins.traits import get_traits
 
 _IGNORED_OPTIONS = (*CONNECTION_KEYS, "url", "path", "tables", "exclude", "temporary_slot")
 
@@ -46,9 +47,8 @@ def build_log_identity(plugins: JobPlugins) -> LogIdentity:
     steps = [drop_operational_options(registry.get_transform(step["plugin"]), step) for step in spec.transform]
     rules = {name: digest for name in spec.streams if (digest := hash_stream_rules(spec, name, registry))}
     cipher = create_mask_cipher(plugins)
-    has_slot = registry.format_release(spec.source | {"temporary_slot": False})
     return LogIdentity(
-        route=hash_parts(source, sink if has_slot else None),
+        route=hash_parts(source, sink if get_traits(spec.source).has_slot else None),
         options=hash_parts(source_options, sink_options, steps, rules, spec.combine_streams),
         is_temporary=bool(spec.source.get("temporary_slot")),
         key=cipher.encrypt(facts.job.checkpoint_key) if cipher.encrypts else None,
