@@ -192,8 +192,12 @@ class _Load:
         self.sweeps = self.writer.on_delete != "keep" and commit.run.replaces and commit.run.complete
 
     async def may_share_table(self) -> bool:
-        """Check that the other tasks of the table admit this one, and need not learn which keys it overwrites."""
+        """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
         commit = self.commits[0]
+        may_hide_loss = self.kind is WriteKind.JOIN and not commit.shard.consumed  # its table was not counted
+        is_empty = may_hide_loss and not await self.schemas.has_own_rows(self.name)
+        if is_empty and await self.writer.state.list_idle_writers():
+            return False
         if commit.run.key and await self.writer.ownership.list_deleting_tasks(self.name):
             return False
         others = {} if self.state.history.identity else await self.writer.state.list_other_writers()

@@ -86,6 +86,11 @@ class Place:
         report = await self.run(task, rows, **sink)
         assert (report.state, report.counts.dead) == ("done", 0), report.error
 
+    async def read_last_run(self, task: str) -> str:
+        assert self._target
+        async with SinkDriver(self._target).connect() as sink:
+            return (await sink.read_history(task)).run
+
     def execute(self, statement: str) -> None:
         assert isinstance(self._target, SqlTarget)
         self._target.fetch_rows(statement)
@@ -147,6 +152,15 @@ async def test_new_rows_do_not_hide_that_a_table_was_dropped(
     driver.expect_rows({2: 2}, "a dropped table refuses nobody")
     async with driver.connect() as sink:
         assert not (await sink.read_history("first")).run
+
+
+@run_on(*SQL)
+async def test_a_small_upsert_does_not_hide_that_a_table_was_emptied(place: Place) -> None:
+    await place.load("first", make_rows("a", 1), mode="upsert", key=["id"])
+    place.execute("DELETE FROM items")
+    await place.load("second", make_rows("a", 2), mode="upsert", key=["id"])
+    assert place.read() == [(2, "a")]
+    assert not await place.read_last_run("first")
 
 
 @run_on(*SQL, "clickhouse")
