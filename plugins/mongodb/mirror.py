@@ -351,7 +351,8 @@ class ChangeCollections:
         if is_shared := await self._is_shared(name):
             await self._create_key_index(name, tuple(key))
             await self.plugin.alert(
-                f"the collection {name} also has documents from elsewhere, so its load has deleted none. To get an "
+                f"the collection {name} also has documents from elsewhere, so its load has deleted none. A later "
+                "delete in the source applies to the document with that key, whoever wrote it last. To get an "
                 f"exact copy, drop it and {self.plugin.refresh}"
             )
         else:

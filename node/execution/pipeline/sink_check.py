@@ -196,6 +196,12 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
     return ""
 
 
+def _joins_mirror(history: SinkHistory) -> bool:
+    """Check whether another task applies the deletes of a log to the table."""
+    others = map(decode_identity, history.others.values())
+    return any(other and other.is_exclusive and other.run and not other.keeps_rows for other in others)
+
+
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
     history = sink.history
     identity = sink.identity
@@ -343,6 +349,11 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         return
     await sink.write_identity(task, encode_identity(identity))
     history = state.history
+    if _joins_mirror(history) or (history.others and facts.follows_log and not identity.keeps_rows):
+        await plugins.notices.raise_alert(
+            "a mirror shares this table with another job. A delete in the mirror's source removes the row with that "
+            "key, whoever wrote it last; if their keys can be equal, give each job its own table"
+        )
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
     others = map(decode_identity, history.others.values())
     if repeats and not job.fingerprints and any(other and other.is_command and other.run for other in others):
@@ -516,7 +527,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     assert job.past is not None
     if job.mode != "full" and job.replaces and history.run and facts.stream_name and facts.spec.transform:
         return False
-    if history.others and _explain_taken_sink(facts, 0, history):
+    if history.others and (_explain_taken_sink(facts, 0, history) or _joins_mirror(history)):
         return False
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:

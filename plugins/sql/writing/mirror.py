@@ -518,7 +518,8 @@ class Mirror(SinkPart):
             if await self.ownership.is_table_shared(name):
                 await self.schemas.context.alert(
                     f"table {name} also has rows from elsewhere, so its load has deleted none. Rows that the source "
-                    f"no longer had at that time stay; {Phrase('compare')} finds them"
+                    f"no longer had at that time stay; {Phrase('compare')} finds them. A later delete in the source "
+                    "applies to the row with that key, whoever wrote it last"
                 )
             elif not transfer.starts_over:
                 await self._mark_missing_rows(name, keys[name])
