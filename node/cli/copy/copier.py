@@ -134,7 +134,7 @@ def _has_other_settings(effective: EffectiveSpec, given: TaskSpec) -> bool:
 
 
 class _Overtaken(Exception):
-    """Another call has published rows, so this one must take its cursor from the sink again."""
+    """Another call with the same name has written to the sink, so this one must inspect it again."""
 
 
 class Copier:
@@ -184,7 +184,8 @@ class Copier:
         try:
             while True:
                 with contextlib.suppress(_Overtaken):
-                    return await self._copy_streams()
+                    await self._copy_streams()
+                    break
         finally:
             await self._node.close()
             if self._run and (not self._keeps_state or self._is_abandoned):
@@ -193,6 +194,7 @@ class Copier:
                 remove_state(self._job, kept=() if self._has_begun else earlier)  # the next call must refuse too
             if not self._keeps_state or self._is_abandoned:
                 self._remove_unpublished_files()
+        self._job.call_mark.unlink(missing_ok=True)
 
     async def _copy_streams(self) -> None:
         call = InspectJob(estimate=self._options.shows_progress, compare=True, mirrored_rows=self._list_mirrored_rows())
@@ -212,6 +214,7 @@ class Copier:
             sink.has_cursor = self._is_own(sink)
         await self._prepare_run()
         self._has_begun = True
+        self._job.call_mark.touch()
         self._job.name_mark.parent.mkdir(exist_ok=True)
         self._job.name_mark.touch()
         had_state = self._keeps_state
@@ -251,14 +254,24 @@ class Copier:
         )
         self._streams = await self._inspect_task(call)
         if Destinations(job=job, registry=self._registry, options=self._options).needs_own_name(self._streams):
-            await self._node.close()
+            await self._take_own_name()
             remove_state(job, kept=())
-            self._job = job = job.derive_unique_job()
-            self._node = PrivateNode(configure_node(job), self._registry, job.task, job.origin)
-            await self._node.start()
-            self._keeps_state = self._node.find_task() is not None
             self._streams = await self._inspect_task(call)
         self._node.keep_bookmarks(self._streams)
+
+    async def _take_own_name(self) -> None:
+        await self._node.close()
+        self._job = job = self._job.derive_unique_job()
+        self._node = PrivateNode(configure_node(job), self._registry, job.task, job.origin)
+        await self._node.start()
+        self._keeps_state = self._node.find_task() is not None
+
+    @property
+    def _may_share_name(self) -> bool:
+        """Whether this is a full upsert under a default name, which the copy of another source may be using now."""
+        job = self._job
+        upserts = job.states_mode and all(sink.upserts and not sink.is_log for sink in self._list_sinks())
+        return upserts and not (job.is_named or self._is_incremental or self._options.full_refresh)
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         reader = self._node.find_task()
@@ -437,12 +450,19 @@ class Copier:
     async def _yield_to_other_call(self, task: Task) -> None:
         """Raise _Overtaken if another call has stopped this run. If that call is still writing, wait for its end.
 
-        Otherwise each of them would keep superseding the other.
+        Otherwise each of them would keep superseding the other. A full upsert takes another name instead, unless it
+        needs the keys that the sink has recorded for `on_delete`.
         """
         faults = [task.last_fault, *(error.fault for error in self._node.open_task().list_errors())]
-        codes = {fault.code for fault in faults if fault and task.run and task.run.error}.intersection(OVERLAP_CODES)
+        codes = {fault.code for fault in faults if fault and task.run and task.run.error}
         self._overlaps += 1
-        if not (codes and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
+        can_repeat = self._is_replayable and not self._job.is_piped and self._overlaps == 1
+        deletes = any(map(deletes_rows, self._job.task.spec.sink))
+        if codes & {*OVERLAP_CODES, "sink-foreign"} and self._may_share_name and can_repeat and not deletes:
+            await self._take_own_name()
+            self.result.resumed = False
+            raise _Overtaken
+        if not (codes & {*OVERLAP_CODES} and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
             return
         failed = {"", *(stream.name for stream in task.streams if stream.error)}
         deadline = time.monotonic() + OVERLAP_SECONDS
@@ -465,7 +485,9 @@ class Copier:
         job = self._job
         task = reader.describe_task()
         await self._confirm_writes(replaces=False)
-        if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
+        is_unreported = task.state in ("succeeded", "partial") and job.call_mark.exists()
+        would_double = is_unreported and self._find_appending_sink() and not (self._is_incremental or is_changed)
+        if would_double or (task.state not in TERMINAL and self._is_incremental and not job.is_piped):
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
             writes_log = self._is_incremental and any(sink.is_log for sink in self._list_sinks())
@@ -584,7 +606,7 @@ class Copier:
             if not any(
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._list_sinks()
             ):
-                if self._may_remember_first_run():
+                if self._may_remember_first_run() or self._may_share_name:  # no two calls may share a run's id
                     await node.write_commands([*self._abandon_open_run(), StartRun(self._name_run("run"))])
                 return
         current = reader.effective.generation if reader else 0

@@ -107,6 +107,11 @@ class CopyJob:
         return files.locate_state_folder() / "names" / str(self.task.name)
 
     @property
+    def call_mark(self) -> Path:
+        """An empty file that stays if a call is interrupted, even if its run has been published by then."""
+        return self.folder / "node/unfinished"
+
+    @property
     def other_origin(self) -> str:
         """For a sample, the origin of the whole copy. For a whole copy, that of its samples."""
         return self.origin.removesuffix(SAMPLE_SUFFIX) if self.task.spec.limit else self.origin + SAMPLE_SUFFIX

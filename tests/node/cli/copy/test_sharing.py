@@ -2,13 +2,18 @@
 
 import contextlib
 import sqlite3
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import duckdb
 import pytest
 
+import collect_node
 from tests.node.cli.copy.conftest import read_error, read_result
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.cli.copy.test_servers import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 SINKS = {
@@ -41,6 +46,54 @@ def test_days_are_loaded_at_once_and_again(kind: str) -> None:
     read_result("sales.csv", *SINKS[kind], "--write-mode", "replace", "--yes")
     read_result("sales.csv", *SINKS[kind], "--write-mode", "append")
     assert read_ids(kind) == [4, 4]
+
+
+def test_upserts_of_files_with_one_name_run_at_once() -> None:
+    def load_region(region: int) -> None:
+        path = Path(f"{region}/sales.csv")
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("id\n" + "".join(f"{key}\n" for key in range(region, rows, 2)))
+        read_result(str(path), "out.db", "--key", "id")
+
+    for rows in (40_000, 50_000):
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(load_region, (0, 1)))
+        assert read_ids("table") == [*range(rows)]
+
+
+def test_the_job_that_makes_a_mirror_share_its_table_warns(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, "CREATE TABLE sales (id int PRIMARY KEY); INSERT INTO sales VALUES (1)")
+    Path("more.csv").write_text("id\n2\n")
+    upsert = ("--sink-table", "sales", "--key", "id")
+    with follow_source(shop, "first.db"):
+        assert "whoever wrote it last" in str(read_result("more.csv", "first.db", *upsert).warnings)
+    assert "whoever" not in LOG.read_text()
+    read_result("more.csv", "out.db", *upsert)
+    read_result(shop, "out.db", "--follow", code=2)
+    with follow_source(shop, "out.db", "--write-mode", "upsert", "--keep-slot"):
+        wait_for(lambda: "whoever wrote it last" in LOG.read_text())
+    slots = "pg_replication_slots WHERE database = current_database() AND NOT active"
+    run_psql(shop, f"SELECT pg_drop_replication_slot(slot_name) FROM {slots}")
+    assert read_ids("table") == [1, 2]
+
+
+def test_an_append_that_is_killed_after_its_publication_is_not_repeated() -> None:
+    crash = (
+        "import os; from node.cli.copy.copier import Copier; from collect_node.launcher import run_cli; "
+        "Copier._note_differences = lambda *_: os.killpg(0, 9); run_cli()"
+    )
+    Path("sales.csv").write_text("id\n1\n")
+    arguments = ("sales.csv", "out.db", "--write-mode", "append")
+    killed = subprocess.run([sys.executable, "-c", crash, "copy", *arguments], start_new_session=True, check=False)
+    assert (killed.returncode, read_ids("table")) == (-9, [1])
+    assert (read_result(*arguments).resumed, read_ids("table")) == (True, [1])
+    assert (read_result(*arguments).resumed, read_ids("table")) == (False, [1, 1])
+
+
+def test_python_replaces_partitions() -> None:
+    for rows in ([{"id": 1, "day": 1}, {"id": 2, "day": 2}], [{"id": 3, "day": 1}]):
+        collect_node.copy(rows, "out.db", sink_table="sales", replace_by="day")
+    assert read_ids("table") == [2, 3]
 
 
 @pytest.mark.parametrize(
