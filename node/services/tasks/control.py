@@ -166,10 +166,6 @@ class StateBody(RequestBody):
     cursor: Any = msgspec.UNSET
     streams: dict[str, Any] = {}
 
-    def __post_init__(self) -> None:
-        if (self.cursor is msgspec.UNSET) != bool(self.streams):
-            raise ValueError("give either `cursor` or `streams`")
-
 
 class BackfillBody(RequestBody):
     """The values of the range's field to collect. `from` is included, and `to` is not."""
@@ -360,6 +356,8 @@ class TaskControls:
     @put("/v1/tasks/{id}/state", **_CHANGE)
     async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
         """Move the cursor. The next run continues from there."""
+        if (body.cursor is msgspec.UNSET) != bool(body.streams):
+            raise build_refusal(409, "cursor", "give either `cursor`, or `streams` for a task with several tables")
         options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=[*body.streams])
         return await self._apply_change(change, "state", options)
 
