@@ -22,6 +22,7 @@ BLOCKS = {
     ("client.md", "python"): 3,  # test_client.py
     ("connections.md", "sh connections"): 6,  # test_connections.py
     ("connections.md", "toml connections"): 1,  # test_connections.py
+    ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py

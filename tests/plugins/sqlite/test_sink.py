@@ -276,10 +276,14 @@ async def test_a_run_may_be_published_in_parts(tmp_path: Path) -> None:
         assert read_stored(tmp_path) == ROWS
 
 
-async def test_a_table_without_a_key_belongs_to_one_task(tmp_path: Path) -> None:
-    await commit_rows(await open_sink(tmp_path), ROWS)
-    with pytest.raises(Permanent, match="to task t, so task other cannot write there"):
-        await open_sink(tmp_path, task="other")
+async def test_another_task_may_append_to_a_table_but_not_replace_it(tmp_path: Path) -> None:
+    for task in ("t", "other"):
+        await commit_rows(await open_sink(tmp_path, task=task), ROWS)
+        await publish_run(tmp_path, R1, task=task)
+    await commit_rows(await open_sink(tmp_path, R2, task="other"), ROWS[:1])
+    with pytest.raises(Permanent, match=r"rows from elsewhere|task t"):
+        await publish_run(tmp_path, R2, task="other", replaces=True)
+    assert read_stored(tmp_path) == ROWS * 2
 
 
 @pytest.mark.parametrize(
