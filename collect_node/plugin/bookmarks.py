@@ -34,7 +34,9 @@ def advance_bookmarks(text: str, run: RunSummary) -> str:
     kept = {source: bookmark for source, bookmark in stored.items() if bookmark.generation >= run.generation}
     if (new := run.bookmark) is not None:
         if new.after is None:  # a job with another query every day would let them grow without end
-            kept = {source: bookmark for source, bookmark in kept.items() if bookmark.after is not None}
+            kept = {
+                source: old for source, old in kept.items() if old.after is not None and old.run not in new.lost_runs
+            }
         elif kept.get(new.source, new).run not in (new.after, new.run):
             raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
         kept[new.source] = new

@@ -436,6 +436,7 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
         run, generation: Those of the run.
         after: The run whose cursor it has continued; "" if there was none. None: it reads all rows each time.
         state: JSON text that only the node understands, such as the cursor and the files that were read.
+        lost_runs: Runs whose rows were gone when this one began. Their bookmarks are deleted.
 
     """
 
@@ -444,6 +445,7 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     after: str | None = None
     state: str = ""
+    lost_runs: tuple[str, ...] = ()
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):

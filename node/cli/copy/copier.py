@@ -30,7 +30,7 @@ from collect_node.schema.copy import CopyResult
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
-from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, list_accepted_names
+from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, is_copy_overwritten, list_accepted_names
 from node.cli.copy.destinations import Destinations, is_expendable
 from node.cli.copy.job import (
     OPERATIONAL_KEYS,
@@ -377,7 +377,9 @@ class Copier:
             if identity is None or identity.is_command or not sink.content.has_records:
                 continue
             is_current = identity.row_filter is not None  # version 3.0.0 does not tell tasks from commands
-            if sink.content.history.bookmarks or (self._is_incremental and identity.run and is_current):
+            may_join = self._has_cursors_in_sink and sink.content.is_foreign  # a folder shows its owner's identity
+            has_own_cursor = self._is_incremental and identity.run and is_current and not may_join
+            if sink.content.history.bookmarks or has_own_cursor:
                 raise CopyFailed(
                     f"the task {name} has taken over {describe_sink(sink.table)}; `collect run {name}` runs it. To use "
                     "this command again, delete that task, and add --full-refresh, which loads all rows again",
@@ -397,6 +399,9 @@ class Copier:
                 continue
             self._shown_warnings.setdefault(stream.name, None if saved.run else [])
             agrees &= not (is_copy_gone(self._job, stream) or (saved.run and saved.generation < sink.generation))
+            if is_copy_overwritten(stream, self._node.request) and not is_copy_gone(self._job, stream):
+                stream.saved = saved.drop_cursor()
+                agrees = False
             if saved.places and stream.draft and {*saved.places}.isdisjoint(stream.draft.places):
                 self.result.warnings.append(CLONE_WARNING)
         return agrees

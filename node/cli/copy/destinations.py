@@ -110,7 +110,9 @@ class Destinations:
         if not job.states_mode or job.is_named or self._follows or self.options.reload or self.options.full_refresh:
             return False
         return any(
-            sink.upserts and write.content.is_of_other_job and (write.deletes or sink.identity.row_filter)
+            sink.upserts
+            and write.content.is_of_other_job
+            and (write.deletes or sink.identity.row_filter or not sink.identity.keeps_rows)
             for sink, write in self._list_writes([stream for stream in streams if stream.saved is None])
             if sink.identity
         )

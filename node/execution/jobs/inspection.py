@@ -16,6 +16,7 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
+from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.data import SinkContent, list_batch_fields
 from node.core.protocol.jobs import BookmarkDraft
@@ -340,6 +341,9 @@ async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: Boo
     facts = plugins.facts
     (sink,) = stream.sinks
     saved = read_saved_state(plugins, sink.content.history, draft.source)
+    if not (sink.content.has_records or facts.spec.expect.consumed):  # new rows would hide the loss from other jobs
+        bookmarks = decode_bookmarks(sink.content.history.bookmarks)
+        draft = replace(draft, lost_runs=tuple(bookmark.run for bookmark in bookmarks.values()))
     continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
     needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)
     columns = await _read_columns(plugins) if needs_columns else []

@@ -97,6 +97,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         generation=job.generation,
         after=None if job.mode == "full" else job.past.last_run,
         state=msgspec.json.encode(state).decode(),
+        lost_runs=draft.lost_runs,
     )
 
 

@@ -127,6 +127,33 @@ def test_each_filter_has_its_own_cursor_until_a_full_refresh() -> None:
     expect_rows(copy_in_container(*odd), 0)
 
 
+@pytest.mark.parametrize("edit", [("--compute", "email='other'"), ("--where", "id > 2")], ids=["values", "filter"])
+def test_an_upsert_reloads_when_an_edit_is_undone(edit: tuple[str, str]) -> None:
+    for options in ((), edit, ()):
+        read_result(*ORDERS, *options, "--yes")
+    assert run_sql("dwh.db", "SELECT email FROM orders") == ["a@b"] * 3
+    expect_rows(read_result(*ORDERS), 1)
+
+
+def test_a_job_with_the_same_name_does_not_hide_that_the_table_was_emptied() -> None:
+    Path("shop.csv").write_text("id\n9\n")
+    read_result(*ORDERS)
+    run_sql("dwh.db", "DELETE FROM orders")
+    read_result("shop.csv", "dwh.db", "--table", "orders", "--key", "id")
+    read_result(*ORDERS, "--key", "id")
+    assert read_ids() == [1, 2, 3, 9]
+
+
+def test_a_job_with_the_same_name_does_not_stop_on_delete() -> None:
+    Path("shop.csv").write_text("id\n9\n")
+    sink = ("dwh.db", "--table", "orders", "--key", "id")
+    read_result("shop.db", *sink, "--set", "sink.on_delete=delete")
+    read_result("shop.csv", *sink, "--incremental", "id")
+    run_sql("shop.db", "DELETE FROM orders WHERE id = 1")
+    read_result("shop.db", *sink, "--set", "sink.on_delete=delete")
+    assert read_ids() == [2, 3, 9]
+
+
 def test_a_job_without_a_bookmark_takes_the_cursor_of_its_state_folder() -> None:
     read_result(*APPEND)
     run_sql("dwh.db", "DELETE FROM _collect_positions WHERE shard = 'bookmarks'")

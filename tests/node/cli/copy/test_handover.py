@@ -89,6 +89,17 @@ def test_a_task_continues_from_the_cursors_of_all_tables(name: str, sink: str) -
         assert run_copy(*copy, "--set", "source.timeout=77").returncode == 1
 
 
+def test_another_command_appends_to_the_folder_of_a_task() -> None:
+    Path("owner.csv").write_text("id,version\n1,1\n")
+    Path("guest.csv").write_text("id,version\n2,2\n")
+    options = ("joined/", "--table", "sales", "--incremental", "version", "--write-mode", "append")
+    follow_steps("owner.csv", *options, "--set", "schedule=every 24h", "--save", "owner.toml")
+    collect("run", "owner", "--wait")
+    read_result("guest.csv", *options, "--yes")
+    read_result("guest.csv", *options)
+    assert read_rows("joined/", "sales") == [(1, 1), (2, 2)]
+
+
 def test_files_are_not_read_twice_and_a_single_file_is_continued() -> None:
     Path("logs").mkdir()
     Path("logs/1.csv").write_text("id\n1\n2\n")
