@@ -89,7 +89,7 @@ class Place:
     async def read_last_run(self, task: str) -> str:
         assert self._target
         async with SinkDriver(self._target).connect() as sink:
-            return (await sink.read_history(task)).run
+            return str((await sink.read_history(task)).run)
 
     def execute(self, statement: str) -> None:
         assert isinstance(self._target, SqlTarget)
