@@ -62,7 +62,7 @@ PREREQUISITES = {
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["backup restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
-    "run shop": ["submit shop.toml --wait"],
+    "(run|state set) shop": ["submit shop.toml --wait"],
     "sites (show|label|revoke) hamburg": ["sites add hamburg --label country=de"],
     "top": ["submit weather.toml"],
 }
@@ -110,7 +110,7 @@ FILES = {
     "products.toml": 'name = "products"\nschedule = "0 0 1 1 *"\nsink.plugin = "discard"\n'
     'source = {plugin = "crawl", urls = ["https://shop.example.org/"]}',
     "shop.toml": 'name = "shop"\nsource = {plugin = "sql", path = "shop.db", schema = "main"}\n'
-    'sink = {plugin = "jsonl", path = "shop"}',
+    'mode = "incremental"\nincremental = {field = "id"}\nsink = {plugin = "jsonl", path = "shop"}',
     "table.toml": 'name = "table"\nsource = {plugin = "csv", path = "in.csv"}\n'
     'sink = {plugin = "sql", path = "table.db", table = "orders", key = ["customer_id"]}',
     "token.txt": "guest",
