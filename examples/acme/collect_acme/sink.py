@@ -47,7 +47,7 @@ from collect_node.plugin.data import SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import check_url
 from collect_node.plugin.ordering import to_sort_key
-from collect_node.plugin.tables import check_added_values
+from collect_node.plugin.tables import check_added_values, explain_kept_rows
 
 _SETUP: list[Statement] = [
     ("CREATE TABLE IF NOT EXISTS _collect_state (target, task, state, PRIMARY KEY (target, task))", ()),
@@ -167,7 +167,9 @@ class AcmeSink(Sink[AcmeOptions], Verifiable):
             if (replaces and not run.complete) or not (await self._read_columns()).fields:
                 return []
             statements: list[Statement] = []
-            if replaces:
+            if replaces and state.mode == "upsert" and state.has_foreign_rows:
+                self.context.warn(explain_kept_rows(f"the table {self._table}"))
+            elif replaces:
                 state.had_rows = False
                 self._require_own_rows(state)
                 statements.append((f"DELETE FROM {self._table}", ()))
