@@ -181,7 +181,9 @@ class PluginChecker:
         if self.check_table("sink", table, pointer, problems, placed=placed, usage=usage) is None:
             return
         traits = self.registry.get_sink_traits(table)
-        _check_sink_keys(traits, table, pointer, problems, full=mode == "full", source_keys=source_keys)
+        has_full_streams = mode == "incremental" and source.offers_streams and not source.captures_changes
+        full = mode == "full" or (has_full_streams and "replace" in traits.modes)
+        _check_sink_keys(traits, table, pointer, problems, full=full, source_keys=source_keys)
         appends = table.get("key") and table.get("mode", "append") == "append"
         if mode == "incremental" and appends and not problems.has_error_at(f"{pointer}/key"):
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
@@ -460,6 +462,7 @@ def _check_sink_keys(
 
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
     run replaces the previous one. So it is if the sink would otherwise upsert with the key of the source.
+    `full`: at least some streams may be read in full.
     """
     key = table.get("key")
     modes = traits.modes

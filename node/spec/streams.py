@@ -3,6 +3,9 @@
 Sinks have no code for streams. `narrow_spec` gives them the spec of a task with a single table: `{stream}` is filled
 into their options, and key, mode and transforms are those of the stream. `choose_stream_settings` decides these from
 the `[streams]` tables and from what the source knows about the stream.
+
+A stream that lacks the key or the cursor field is copied in full, and replaced. If the user has stated `append` or
+`upsert`, it stops instead. Version 3.0.0 has replaced it then too, so a job that already does that goes on, and warns.
 """
 
 import contextlib
@@ -17,12 +20,12 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.plugin.context import SITE
 from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import SET_KEY
+from collect_node.plugin.remedies import SET_KEY, SetOption
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
-from node.spec.effective import drop_operational_options
+from node.spec.effective import deletes_rows, drop_operational_options
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
@@ -40,6 +43,8 @@ _UNSAFE_IN_PATH = re.compile(r"[^\w-]")
 _UNSAFE_IN_URL = re.compile(r"[^\w-]", re.ASCII)
 _WILDCARDS = re.compile(r"[*?]|\[.+?\]")
 COMBINE_REMEDY = "or set combine_streams = true to write all streams to one place"
+_Step = tuple[type[Transform], Any]
+"""A transform and its options."""
 
 # ---- the tables of [streams]
 
@@ -92,8 +97,18 @@ def extract_sink_identities(spec: TaskSpec, registry: Registry) -> list[PluginTa
     """Return the options that decide where and how each sink stores the records."""
     return [
         drop_operational_options(registry.find_plugin("sink", table["plugin"]), extract_identity(table))
-        for table in spec.sink
+        for table in (_drop_default_mode(spec, table, registry) for table in spec.sink)
     ]
+
+
+def _drop_default_mode(spec: TaskSpec, table: PluginTable, registry: PluginRegistry) -> PluginTable:
+    """Remove an `append` that the sink does anyway. Version 3.0.0 has not stored it, and it must restart nothing."""
+    if spec.mode == "incremental" and table.get("mode") == "append":
+        with contextlib.suppress(CollectError):  # only other nodes have the plugin
+            can_upsert = "upsert" in registry.get_sink_traits(table).modes
+            if not (can_upsert and knows_keys(registry.get_source(spec.source["plugin"]))):
+                return {name: value for name, value in table.items() if name != "mode"}
+    return table
 
 
 def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:
@@ -138,7 +153,7 @@ def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
 
 
 def choose_stream_settings(
-    spec: TaskSpec, name: str, stream: Stream, registry: PluginRegistry, *, has_cursor: bool
+    spec: TaskSpec, name: str, stream: Stream, registry: PluginRegistry, *, has_cursor: bool, was_replaced: bool = False
 ) -> StreamPlan:
     """Decide the mode and the cursor field of a stream, and the mode and key of each sink. Raises Permanent.
 
@@ -148,6 +163,7 @@ def choose_stream_settings(
         stream: What the source knows about it.
         registry: Finds the sinks and transforms.
         has_cursor: Whether the stream has the field that `choose_cursor_field` returns.
+        was_replaced: Whether the earlier runs of this job have replaced its copy.
 
     """
     rule = merge_stream_rules(spec, name)
@@ -166,7 +182,7 @@ def choose_stream_settings(
         field = ""
     steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
     key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
-    tables = [(registry.get_sink_traits(table), table) for table in spec.sink]
+    tables = [(registry.get_sink_traits(table), _drop_default_mode(spec, table, registry)) for table in spec.sink]
     keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     rereads = bool(field) and not issubclass(source, ReadsOffsets)
     modes = [_choose_sink_mode(sink, table, rule, incremental=rereads) for sink, table in tables]
@@ -178,7 +194,8 @@ def choose_stream_settings(
                 code="key",
                 fault=Fault(cause="an upsert needs a key"),
             )
-        appends = not required and (not name or compares or rule.cursor or rule.mode == "incremental")
+        is_selected = not name or (rule.skip is False and not was_replaced)  # alone, or by one of several --table
+        appends = field and not required and (is_selected or compares or rule.cursor or rule.mode == "incremental")
         field = field if appends else ""
         modes = ["" if index in lacking else mode for index, mode in enumerate(modes)]
         warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
@@ -188,6 +205,13 @@ def choose_stream_settings(
             mode or "append" * ("replace" not in sink.modes) for mode, (sink, _) in zip(modes, tables, strict=True)
         ]
         warnings += [REPEATED_ROWS] * ("append" in modes)
+    for table, mode, (sink, _) in zip(spec.sink, modes, tables, strict=True):
+        if name and not (field or mode) and "replace" in sink.modes and _promises_to_keep_rows(table):
+            reason = keyless + _describe_missing_key(table, stream, steps)
+            error = _explain_unusable_mode(spec, name, table["mode"], keyless and reason, sink, has_cursor=has_cursor)
+            if not was_replaced:
+                raise error
+            warnings.append(f"each run still replaces its copy: {error}")
     sinks = [
         SinkSettings(mode, key if mode == "upsert" or (table.get("key") and not field) else [])
         for mode, key, (_, table) in zip(modes, keys, tables, strict=True)
@@ -196,8 +220,52 @@ def choose_stream_settings(
     return StreamPlan(name, mode=mode, cursor_field=field.strip(_POSITION), sinks=sinks, warnings=warnings)
 
 
-_Step = tuple[type[Transform], Any]
-"""A transform and its options."""
+def _promises_to_keep_rows(table: PluginTable) -> bool:
+    follows_deletes = deletes_rows(table) and table.get("on_delete") != "soft_delete"
+    return table.get("mode") in ("append", "upsert") and not follows_deletes
+
+
+def _describe_missing_key(table: PluginTable, stream: Stream, steps: Sequence[_Step]) -> str:
+    """Name a field of the sink's own key that the stream lacks, as the end of a sentence."""
+    columns = {field.name.casefold(): field.name for field in stream.schema.fields}
+    for field in table.get("key", ()):
+        if not may_have_field(field, stream.schema.index_fields(), steps):
+            near = columns.get(field.casefold(), field)
+            return f", and it has no field {field!r}" + f" (did you mean {near!r}?)" * (near != field)
+    return ""
+
+
+def _explain_unusable_mode(
+    spec: TaskSpec, name: str, mode: str, keyless: str, sink: SinkTraits, *, has_cursor: bool
+) -> Permanent:
+    """Build the error for a stream that cannot be written in the stated mode. `keyless`: why it has no key."""
+    missing = "" if has_cursor or mode == "upsert" else choose_cursor_field(spec, merge_stream_rules(spec, name))
+    if mode == "upsert":
+        problem = f"upsert needs a key, but {keyless}"
+        remedy = f"to name one, {suggest_stream_option(name, 'key', ['COLUMN'])}"
+    else:
+        reason = f"it has no field {missing!r}" if missing else "it is read in full"
+        problem = f"append would add all its rows again in each run, because {reason}"
+        remedy = f"to allow that, {suggest_stream_option(name, 'mode', 'append')}"
+    if has_cursor:
+        remedy = f"to append its new and changed rows, {suggest_stream_option(name, 'mode', 'append')}"
+    elif not keyless and "upsert" in sink.modes:
+        remedy = f"to update it by key, {suggest_stream_option(name, 'mode', 'upsert')}"
+    return Permanent(
+        f"{problem}; {remedy}; to replace all its rows, {suggest_stream_option(name, 'mode', 'replace')}",
+        code="key" if mode == "upsert" else "field",
+        fault=Fault(column=missing, cause=f"an {mode} needs a {'key' if mode == 'upsert' else 'cursor'}"),
+    )
+
+
+def suggest_stream_option(name: str, option: str, value: object) -> SetOption:
+    quoted = f'"{name}"' if _UNSAFE_IN_URL.search(name) else name
+    return SetOption(f"streams.{quoted}.{option}", value)
+
+
+def replaces_copy(plan: StreamPlan) -> bool:
+    """Check whether a run with this plan replaces the rows of a sink by default."""
+    return plan.mode == "full" and any(not sink.mode for sink in plan.sinks)
 
 
 def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:

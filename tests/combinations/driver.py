@@ -30,6 +30,8 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         sink["mode"] = "append"
     if key and (case.key != "primary-key" or case.kind == "file"):
         sink["key"] = [key]
+    elif case.scope == "many-tables" and sink.get("mode") == "upsert":
+        spec["streams"] = {"other*": {"mode": "replace"}}  # they have no primary key
     if case.on_delete != "default":
         sink["on_delete"] = case.on_delete
     if case.route == "site":

@@ -63,7 +63,7 @@ from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec, deletes_rows
-from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms
+from node.spec.streams import REPEATED_ROWS, bind_transform, list_all_transforms, replaces_copy
 from node.spec.write_modes import Decision, hash_filter
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions, ReadsOffsets
@@ -277,7 +277,9 @@ class Copier:
         reader = self._node.find_task()
         continues = not self._job.task.spec.source.get("temporary_slot")  # after a signal, only the sink has a position
         has_begun = reader is not None and (continues or find_change_position(reader.live_task) is not None)
-        call = msgspec.structs.replace(call, has_begun=has_begun)
+        states = collect_stream_states(reader.facts) if reader else {}
+        replaced = [name for name, state in states.items() if replaces_copy(state.plan)]
+        call = msgspec.structs.replace(call, has_begun=has_begun, replaced=replaced)
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self._node.inspect_task(call)
             if report.state == "done":

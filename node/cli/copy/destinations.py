@@ -22,7 +22,7 @@ from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
 from node.execution.pipeline.sink_check import decode_identity
 from node.spec.effective import deletes_rows, keeps_rows
-from node.spec.streams import bind_transform, list_all_transforms
+from node.spec.streams import bind_transform, list_all_transforms, suggest_stream_option
 from node.spec.write_modes import (
     Content,
     Decision,
@@ -133,10 +133,12 @@ class Destinations:
         """Return each question once, with its destinations. `counted`: an inspection that has counted their rows."""
         counts = {describe_sink(sink.table): sink.content.records for stream in counted for sink in stream.sinks}
         questions: dict[tuple[str, str | None], dict[str, int]] = {}
-        for sink, write in self._list_writes(streams):
-            if effect := describe_question(write):
-                name = describe_sink(sink.table)
-                questions.setdefault((effect, self._offer_remedy(sink, write)), {})[name] = counts.get(name) or 0
+        for stream in streams:
+            for sink, write in self._list_writes([stream]):
+                if effect := describe_question(write):
+                    name = describe_sink(sink.table)
+                    remedy = self._offer_remedy(stream.name, sink, write)
+                    questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
         return [
             Loss(
                 effect=f"the copy would {effect}",
@@ -203,7 +205,7 @@ class Destinations:
             return "they were copied with other transforms, and may show the fields that this copy hides"
         return self.obstacle
 
-    def _offer_remedy(self, sink: InspectedSink, write: PlannedWrite) -> str | None:
+    def _offer_remedy(self, stream: str, sink: InspectedSink, write: PlannedWrite) -> str | None:
         if self._follows:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
         modes = {
@@ -218,8 +220,9 @@ class Destinations:
             Decision.ASK_DUPLICATES: "--full-refresh replaces them instead" if sink.can_replace else None,
             Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
         }
-        if write.mode == "replace" and self.job.adds_records:
-            return "it lacks the key or the cursor column, so it is copied in full; to allow that, add --yes"
+        if write.mode == "replace" and self.job.adds_records and stream:
+            option = suggest_stream_option(stream, "mode", "replace")
+            return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"
         return remedies[decide_write(write)]
 
     @property

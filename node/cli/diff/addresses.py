@@ -154,11 +154,11 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
 
 
 async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
-    """Decide the keys and the destinations of the streams as a copy does."""
+    """Decide the keys and the destinations of the streams as a copy does. None stops for its write mode."""
     async with plugins.open_source() as source:
         if collects_several_streams(plugins.facts, source):
             plans = await RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)}).choose_streams(
-                source
+                source, replaced={*await source.list_streams()}
             )
         else:
             plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream])]

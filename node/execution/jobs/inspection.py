@@ -141,6 +141,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         has_begun: The task has followed its log before, so a table that cannot be followed is no error.
         bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
         request: See `read_saved_log`.
+        replaced: See `RunPlanner.choose_streams`.
 
     """
 
@@ -158,6 +159,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     is_named: bool = False
     is_piped: bool = False
     request: str = ""
+    replaced: list[str] = []
 
 
 class TaskInspector:
@@ -297,8 +299,10 @@ class TaskInspector:
         plugins = self._plugins
         if not collects_several_streams(plugins.facts, source):
             return [await narrow_to_only_stream(plugins, source)]
-        planner = RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)})
-        chosen = await planner.choose_streams(source)
+        planner = RunPlanner(
+            plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
+        )
+        chosen = await planner.choose_streams(source, {*self._call.replaced})
         failed = next((stream for stream in chosen if stream.status == "failed"), None)
         if failed and all(stream.status for stream in chosen):
             raise Permanent(

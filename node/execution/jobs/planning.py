@@ -9,7 +9,7 @@ over would delete the history in its sinks.
 """
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -161,8 +161,11 @@ class RunPlanner:
                 spec = self._facts.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 
-    async def choose_streams(self, source: Source) -> list[StreamPlan]:
-        """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
+    async def choose_streams(self, source: Source, replaced: Collection[str] = ()) -> list[StreamPlan]:
+        """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed.
+
+        `replaced`: for a job without their states, the streams whose copies the earlier runs have replaced.
+        """
         job = self._facts.job
         chosen = []
         names = await source.list_streams()
@@ -176,7 +179,7 @@ class RunPlanner:
             try:
                 is_skipped = streams.merge_stream_rules(self._facts.spec, name).skip
                 if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
-                    stream = await choose_stream(self._facts, source, name, labels[name])
+                    stream = await choose_stream(self._facts, source, name, labels[name], was_replaced=name in replaced)
                     self._temporary.clear()
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
@@ -380,7 +383,7 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     return plugins.derive_plugins(replace(narrowed.facts.job, since=since))
 
 
-async def choose_stream(facts: JobFacts, source: Source, name: str, label: str) -> StreamPlan:
+async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, *, was_replaced: bool) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
     job = facts.job
     spec = facts.spec
@@ -389,9 +392,13 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str) 
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
-    stream = streams.choose_stream_settings(spec, name, described, facts.registry, has_cursor=has_cursor)
     reset = streams.find_last_reset(job.stream_resets, name)
     identity = streams.hash_stream_rules(spec, name, facts.registry)
+    if state and state.plan.identity == identity and (job.fingerprints or state.plan.task_generation == job.generation):
+        was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
+    stream = streams.choose_stream_settings(
+        spec, name, described, facts.registry, has_cursor=has_cursor, was_replaced=was_replaced
+    )
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = _choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
@@ -500,7 +507,10 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
         return
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
     wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
-    if wanting and all(streams.describe_missing_field(section.field) in stream.warnings for stream in wanting):
+    warning = streams.describe_missing_field(section.field)
+    if wanting and all(
+        warning in stream.warnings or (stream.fault and stream.fault.column == section.field) for stream in wanting
+    ):
         described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
         fields = {field.name for stream in described for field in stream.schema.fields}
         hint = f"; {suggest_name(section.field, fields)}" if fields else ""

@@ -21,7 +21,7 @@ from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.spec.masks import list_mask_secrets
-from node.spec.streams import list_all_transforms, merge_stream_rules
+from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
 from state.facts import BoundNames, Fields, StreamPlan, merge_fields
 
 
@@ -34,7 +34,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         sealed: The cursor and the notes, encrypted.
         is_lost: They are unknown, because they were left out or their key is gone.
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
-            `rules`, a digest of what the user has said about them, stays the same.
+            `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
         places: See `BookmarkDraft`.
 
     """
@@ -121,7 +121,7 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
         if state.sealed:
             cursor, notes = create_mask_cipher(plugins).decrypt(state.sealed)
             state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
-    if state.settings and state.rules != _hash_rules(plugins.facts):
+    if state.settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(state.settings)):
         state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
 

@@ -166,12 +166,16 @@ export function drawColumnCursor({ cursor, key }, known, modes, choose) {
 function describeRuns(draft, task) {
   if (!task.incremental) return 'Each run reads all rows, so updates and deletes in the source reach the copy.';
   const upserts = draft.sink.entry.info.modes.includes('upsert') && task.sink.mode !== 'append';
-  const names =
-    listSelected(draft).filter(({ cursor, key }) => !cursor || (upserts && !key.length)).map(({ name }) => name);
+  const tables = listSelected(draft);
+  const keyless = tables.filter(({ cursor, key }) => cursor && upserts && !key.length);
+  const appended = keyless.filter(({ cursor }) => task.streams?.['*'] || cursor !== task.incremental.field);
+  const isFull = (table) => !table.cursor || (keyless.includes(table) && !appended.includes(table));
+  const names = tables.filter(isFull).map(({ name }) => name);
   const listed = names.length > NAMED_TABLES ? count(names.length, 'table') : names.join(', ');
   return [
     'A cursor does not see deleted rows, so they stay in the copy. ',
     !(upserts && (hasTables(draft) || task.sink.key)) && 'A changed row is added again, beside its earlier version. ',
+    appended.length > 0 && 'In a table without a key, a changed row is added again. ',
     names.length > 0 && `Copied in full each time, for lack of a cursor or a key: ${listed}.`,
   ];
 }

@@ -1,5 +1,7 @@
 """A stated write mode is carried out without a question. Without one, the copy of another job stays as it is."""
 
+import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -8,7 +10,7 @@ import pytest
 from deltalake import write_deltalake
 
 from collect_node import copy
-from tests.node.cli.copy.conftest import locate_state, read_error, read_result, read_tree
+from tests.node.cli.copy.conftest import locate_state, read_error, read_result, read_tree, run_copy
 from tests.node.cli.copy.test_losses import run_sql
 from tests.node.cli.copy.test_recurring import CURSOR, create_table, read_ids
 from tests.plugins.lakes.formats import FORMATS
@@ -109,3 +111,51 @@ def test_an_append_never_replaces_a_single_file() -> None:
 def test_a_part_cannot_replace_the_whole() -> None:
     create_table("shop.db", 1)
     assert "--full-refresh" in read_error("shop.db", "copy.db", *CURSOR, *REPLACE, code=2)[1]
+
+
+@pytest.mark.parametrize(
+    ("columns", "options"),
+    [
+        ("id integer, at integer", (*CURSOR, "--write-mode", "upsert")),
+        ("id integer PRIMARY KEY, n integer", (*CURSOR, *APPEND)),
+        ("id integer, at integer", ("--write-mode", "upsert")),
+    ],
+    ids=["no key", "no cursor", "full"],
+)
+def test_a_table_that_cannot_have_the_stated_mode_stops(columns: str, options: tuple[str, ...]) -> None:
+    create_table("shop.db", 1)
+    for file, key in (("shop.db", 1), ("copy.db", 9)):
+        run_sql(file, f"CREATE TABLE odd ({columns})")
+        run_sql(file, f"INSERT INTO odd VALUES ({key}, {key})")
+    arguments = ("shop.db", "copy.db", *options)
+    done = run_copy(*arguments, "--yes")
+    assert (done.returncode, read_ids(), read_ids("odd")) == (3, [1], [9])
+    remedy = shlex.split(re.findall(r"--set [^;]+", done.stderr)[0].replace("COLUMN", "id"))
+    read_result(*arguments, *remedy, "--yes")
+    run_sql("shop.db", "DELETE FROM odd")
+    run_sql("shop.db", "INSERT INTO odd VALUES (2, 2)")
+    shutil.rmtree(locate_state())
+    read_result(*arguments, *remedy)
+    assert (read_ids(), read_ids("odd")) == ([1], [1, 2, 9])
+
+
+def test_a_stated_append_replaces_no_folder() -> None:
+    create_table("shop.db", 1)
+    run_sql("shop.db", "CREATE TABLE odd AS SELECT 1 AS id")
+    arguments = ("shop.db", "lake/", "--format", "csv", *CURSOR)
+    read_result(*arguments)
+    run_sql("shop.db", "UPDATE odd SET id = 2")
+    read_result(*arguments, *APPEND, code=3)
+    assert read_lines("lake/odd/*.csv") == ["1"]
+    read_result(*arguments, *APPEND, "--set", "streams.odd.mode=replace")
+    assert (read_lines("lake/t/*.csv"), read_lines("lake/odd/*.csv")) == (["1,1"], ["2"])
+    assert "no table has 'att'" in read_error("shop.db", "new/", "--incremental", "att", *APPEND)[1]
+
+
+def test_a_keyless_table_is_appended_with_a_table_more_or_less() -> None:
+    create_table("shop.db", 1)
+    run_sql("shop.db", "CREATE TABLE odd AS SELECT * FROM t")
+    for more in (("-t", "t"), (), ("-t", "t")):
+        read_result("shop.db", "copy.db", *CURSOR, "-t", "odd", *more)
+        run_sql("shop.db", "UPDATE odd SET id = id + 1, at = at + 1")
+    assert read_ids("odd") == [1, 2, 3]

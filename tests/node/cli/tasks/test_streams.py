@@ -456,3 +456,13 @@ def test_late_rows_reach_files_once_with_their_load_time(shop: Shop, sink: str, 
         assert set(oracle.sql(latest).fetchall()) == {tuple(row.values()) for row in shop.select("orders", "shop.db")}
         if "schema" in source:
             assert len(oracle.sql(f"FROM '{shop.folder}/out/items/**/*.{sink}'")) == 3
+
+
+def test_a_task_that_already_replaces_a_table_goes_on_despite_a_stated_append(shop: Shop) -> None:
+    """Version 3.0.0 has stored no such mode, so this edit equals applying its file again."""
+    shop.submit(INCREMENTAL + TO_FOLDER)
+    shop.write_task(INCREMENTAL + TO_FOLDER.replace("}", ', mode = "append"}'))
+    shop.collect("task apply task.toml")
+    assert count_read(shop.run()) == {"countries": 2, "items": 0, "orders": 0}
+    assert "countries: each run still replaces its copy" in shop.collect("show NAME")
+    shop.check_folders("orders", "items", "countries")
