@@ -20,7 +20,7 @@ from node.cli.failures import UsageError
 from node.core.protocol.jobs import PRIVATE_MESH_ID
 from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
-from node.execution.pipeline.sink_check import decode_identity
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
 from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.streams import bind_transform, list_all_transforms, suggest_stream_option
 from node.spec.write_modes import (
@@ -41,6 +41,11 @@ def is_expendable(job: CopyJob, sink: InspectedSink) -> bool:
     content = _classify_content(job, sink)
     is_plain_copy = content is Content.OWN_COPY and not (job.states_mode and sink.keeps_rows)
     return content is Content.NOTHING or is_plain_copy or sink.mode == "replace" or not sink.can_replace
+
+
+def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
+    content = _classify_content(job, sink)
+    return content is not Content.NOTHING and (content.is_of_other_job or sink.is_edited or sink.content.is_foreign)
 
 
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
@@ -121,6 +126,9 @@ class Destinations:
         """Raises UsageError if a destination is refused."""
         decisions = set()
         for sink, write in self._list_writes(streams):
+            tenants = {task.tenant for task in self._list_writing_tasks(sink)}
+            if sink.content.has_records and tenants - {self.job.task.tenant}:
+                raise UsageError(f"{describe_sink(sink.table)} belongs to another tenant; choose another destination")
             decisions.add(decide_write(write))
             if Decision.REFUSE in decisions:
                 raise UsageError(
@@ -185,12 +193,15 @@ class Destinations:
             return Content.HISTORY  # only the lost state could tell whether others have added rows to the mirror
         return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
 
-    def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
+    def _list_writing_tasks(self, sink: InspectedSink) -> list[TaskIdentity]:
+        if self.job.is_embedded or not sink.can_replace:
+            return []
         writers = [sink.identity, *map(decode_identity, sink.content.history.others.values())]
-        tasks = [writer for writer in writers if writer and writer.tenant and not writer.is_command]
-        is_taken = any(task.is_exclusive or task.tenant != self.job.task.tenant for task in tasks)
-        if is_taken and sink.can_replace and not (self.options.full_refresh or self.job.is_embedded):
-            return "they belong to another tenant, or to a task that replaces or mirrors them; choose another table"
+        return [writer for writer in writers if writer and writer.tenant and not writer.is_command]
+
+    def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
+        if not self.options.full_refresh and any(task.is_exclusive for task in self._list_writing_tasks(sink)):
+            return "they belong to a task that replaces or mirrors them; choose another table"
         if sink.mode == "replace" or not sink.can_replace:
             return ""
         if _find_unbuilt_file(self.job, sink):

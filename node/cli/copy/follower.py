@@ -19,6 +19,7 @@ from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
 from node.cli.copy.change_events import AT_THE_END
 from node.cli.copy.copier import RESUMED_WARNING, Copier
+from node.cli.copy.destinations import has_rows_of_others
 from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
@@ -34,6 +35,7 @@ from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
 from plugins.options.decoding import find_nearest_name
+from plugins.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, StartRun
 from state.facts import FIRST_RUN, RunSummary
@@ -236,6 +238,7 @@ class Follower(Copier):
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
         if self._has_temporary_slot:
             self._refuse_taken_copy()  # only a refresh that the user has asked for lifts this
+            self._refuse_shared_tables("without --keep-slot, each call starts over")
             self._options = dataclasses.replace(self._options, full_refresh=True)
         is_restored = await self._restore_state()
         await super()._prepare_run()
@@ -244,6 +247,25 @@ class Follower(Copier):
         if not self._job.is_embedded:
             for warning in self.result.warnings:
                 print_event(f"warning: {format_message(warning)}")
+
+    async def _confirm_start(self, *, replaces: bool, obstacle: str) -> None:
+        if replaces:
+            self._refuse_shared_tables("this call cannot continue the earlier copy, so it starts over")
+        await super()._confirm_start(replaces=replaces, obstacle=obstacle)
+
+    def _refuse_shared_tables(self, reason: str) -> None:
+        """Raise UsageError if a start-over would delete rows that the stated mode keeps. `--yes` does not lift this."""
+        job = self._job
+        if not job.states_mode or job.is_embedded or self._options.full_refresh:
+            return
+        can_join = all(sink.upserts and not sink.identity for sink in self._list_sinks())
+        remedy = "add --keep-slot" if can_join else "choose another table"
+        for sink in self._list_sinks():
+            if sink.can_replace and not get_traits(sink.table).is_file and has_rows_of_others(job, sink):
+                raise UsageError(
+                    f"{describe_sink(sink.table)} has rows from elsewhere; {reason} and would delete them. "
+                    f"To keep them, {remedy}; to replace all rows, add --full-refresh"
+                )
 
     @property
     def _saved_log(self) -> SavedLog | None:

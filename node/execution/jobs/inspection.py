@@ -287,6 +287,7 @@ class TaskInspector:
             with self._skip_faulty_table(name):
                 own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
                 history = own.content.history if is_folder else shared.content.history
+                history = replace(history, others=own.content.history.others)
                 sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
                 sink.is_edited |= name in grown
                 sink.log = None if streams else shared.log

@@ -15,9 +15,11 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
+from collect_node import Client
 from tests.node.cli.copy.conftest import COMMAND, locate_state, read_result, run_copy
 from tests.node.cli.copy.test_follow import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.lakes.formats import FORMATS
 
@@ -209,3 +211,14 @@ def test_a_task_continues_from_the_log_position(postgresql_logical: str, *, keep
     finally:
         collect("task", "delete", task["name"], "--yes")
     assert run_psql(shop, LEFT) == []
+
+
+def test_a_refresh_does_not_replace_the_table_of_another_tenant(shared_node: RunningNode) -> None:
+    sink = {"plugin": "sql", "path": "acme.db", "table": "t", "mode": "append"}
+    with Client() as client:
+        client.wait(client.submit({"tenant": "acme", "source": {"plugin": "bench", "records": 2}, "sink": sink}))
+    (database,) = map(str, shared_node.root.rglob("acme.db"))
+    before = query_sqlite(Path(database), "SELECT * FROM t")
+    Path("t.csv").write_text("id\n-1\n")
+    assert "another tenant" in collect("copy", "t.csv", database, "--full-refresh", "--yes", code=2)
+    assert query_sqlite(Path(database), "SELECT * FROM t") == before

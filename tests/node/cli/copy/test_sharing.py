@@ -70,6 +70,11 @@ def test_the_job_that_makes_a_mirror_share_its_table_warns(postgresql_logical: s
     assert "whoever" not in LOG.read_text()
     read_result("more.csv", "out.db", *upsert)
     read_result(shop, "out.db", "--follow", code=2)
+    stated = ("--follow", "--write-mode", "upsert", "--yes", "--set", "source.idle_timeout=0.1")
+    assert "add --keep-slot" in read_error(shop, "out.db", *stated, code=2)[1]
+    assert "rows from elsewhere" in read_error(shop, "first.db", *stated, "--keep-slot", code=2)[1]
+    for _ in range(2):
+        read_result(shop, "own.db", *stated)
     with follow_source(shop, "out.db", "--write-mode", "upsert", "--keep-slot"):
         wait_for(lambda: "whoever wrote it last" in LOG.read_text())
     slots = "pg_replication_slots WHERE database = current_database() AND NOT active"
