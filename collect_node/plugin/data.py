@@ -545,6 +545,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
         before: Instead, select the records with an earlier time than this one, which is RFC 3339 in UTC.
         plan: Only count the records.
         counted_positions: See `Source`.
+        spares_shared: Delete nothing and raise Permanent, if another task has written to the destination too.
 
     """
 
@@ -554,6 +555,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     before: str = ""
     plan: bool = False
     counted_positions: bool = False
+    spares_shared: bool = False
 
     def matches_value(self, value: Any) -> bool:
         """Check whether a record with this value in `field` must be erased."""

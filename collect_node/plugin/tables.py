@@ -110,6 +110,15 @@ def build_foreign_rows_error(place: str) -> Permanent:
     )
 
 
+def build_shared_expiry_error(place: str) -> Permanent:
+    """Build the error for `Erasure.spares_shared`. `place`: such as "table 'orders'"."""
+    return Permanent(
+        f"other jobs have written to {place} too, so no record was deleted; "
+        "to let the records of all of them expire, add shared = true to the retention rule",
+        code="table-taken",
+    )
+
+
 def build_taken_error(place: str, owner: str, task: str) -> Permanent:
     """Build the error for a task that needs a table for itself. `place`: such as "table 'orders'"."""
     problem = f"{place} belongs to task {owner}, so task {task} cannot write there"

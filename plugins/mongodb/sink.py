@@ -59,6 +59,7 @@ from collect_node.plugin.tables import (
     DELETED_AT,
     STREAM_PLACEHOLDER,
     OnDeleteOption,
+    build_shared_expiry_error,
     choose_on_delete,
     explain_kept_rows,
     find_ignored_deletes,
@@ -429,6 +430,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             count = await target.count_documents(wanted)
+            if count and erasure.spares_shared and await verify.list_other_writers(target, erasure.task):
+                raise build_shared_expiry_error(f"collection {target.name!r}")
             if erasure.plan:
                 return count
             await verify.record_deletions(target, count)

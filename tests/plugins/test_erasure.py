@@ -12,7 +12,7 @@ import pytest
 from pymongo import MongoClient
 from redis import Redis
 
-from collect_node.plugin import Batch, Checkpoint, Erasure, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Erasure, Permanent, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import make_context
 from node.execution.host.roots import FolderRoots
 from plugins.files.formats.csv import CsvSink
@@ -69,7 +69,8 @@ class SinkUnderTest:
         assert await self.erase("id", "no number", "05") == await self.erase("absent", "5") == 0
         assert await self.erase("$comment", "5") == 0
         assert [await self.erase("who", "zoë", plan=plan) for plan in (True, False, False)] == [2, 2, 0]
-        assert await self.erase("id", "5") == await self.erase("at", before="2020-01-01T00:00:00.000Z") == 1
+        assert await self.erase("id", "5") == 1
+        assert await self.erase("at", before="2020-01-01T00:00:00.000Z", spares_shared=True) == 1
         assert sorted(row["who"] for row in read()) == ["Zoe", 'two\n"lines"']
         assert await self.erase("id", "1", "2") == 2
         assert list(read()) == []
@@ -176,3 +177,6 @@ async def test_records_are_erased_from_a_mongodb_collection(mongodb: str) -> Non
     with MongoClient[Any](mongodb) as client:
         stored = SinkUnderTest(MongoSink, url=f"{mongodb}/erasure", collection="c")
         await stored.check_erasure(client.erasure.c.find, mode="upsert", key=["id"])
+        await stored.write_run("2", mode="upsert", key=["id"])
+        with pytest.raises(Permanent, match="shared = true"):
+            await stored.erase("at", before=NEW, task="another", spares_shared=True)

@@ -17,6 +17,7 @@ class RetentionRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Anything left unset is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
 
     `audit`: audit entries made with the tenant's tokens. `plan`: only report what the rule would delete.
+    `shared`: `records` also applies to a destination that other jobs write, and so to their records.
     """
 
     tasks: Seconds | None = None
@@ -26,6 +27,7 @@ class RetentionRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     field: str = ""
     plan: bool = False
     audit: Seconds | None = None
+    shared: bool = False
 
 
 def _check_retention_rule(rule: RetentionRule) -> None:

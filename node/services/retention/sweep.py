@@ -269,6 +269,7 @@ class Sweeper:
         erasure = Erasure(
             task="", field=request.field or rule.field, values=request.values, plan=result.plan,
             before=format_timestamp(_compute_cutoff(rule.records)) if rule.records else "",
+            spares_shared=bool(rule.records) and not rule.shared,
         )  # fmt: skip
         if erasure.field or rule.dead_letters:
             for reader in self._open_task_readers(first, request, plain=bool(erasure.field)):

@@ -59,7 +59,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import ReplaceBy
+from collect_node.plugin.tables import ReplaceBy, build_shared_expiry_error
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -705,6 +705,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def _erase_records(self, erasure: Erasure) -> int:
         if not (owner := self._find_owner(erasure.task)):
             return 0
+        if erasure.spares_shared and (owner != erasure.task or read_log(self._store).guests):
+            raise build_shared_expiry_error(f"folder {self._path!r}")
         erase_filter = functools.partial(self._filter_erased_records, erasure)
         return erase_from_folder(self._build_folder(owner), erase_filter, plan=erasure.plan)
 

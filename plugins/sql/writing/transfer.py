@@ -12,6 +12,7 @@ from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
     build_foreign_rows_error,
+    build_shared_expiry_error,
     explain_kept_rows,
     explain_missed_deletes,
 )
@@ -401,6 +402,9 @@ async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
     state = ownership.state
     schemas = ownership.schemas
     tables = await state.select_rows(TABLES, "name, staging")
+    for name, _ in tables if erasure.spares_shared else ():
+        if await state.find_other_writer(name) and db.fold_case(erasure.field) in await schemas.describe_columns(name):
+            raise build_shared_expiry_error(f"table {name!r}")
     key_tables = {name_key_table(ownership, name) for name, _ in tables}
     total = 0
     for name in sorted(key_tables | {name for row in tables for name in row if name}):

@@ -59,6 +59,27 @@ async def test_an_erasure_reports_the_sink_that_it_leaves_out(client: AsyncClien
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "sink", [{"plugin": "sql", "path": "all.db", "table": "t"}, {"plugin": "jsonl", "path": "all"}]
+)
+async def test_a_rule_expires_the_records_of_other_jobs_only_if_it_says_so(
+    node: RunningNode, client: AsyncClient, sink: dict[str, str]
+) -> None:
+    (node.root / "old.csv").write_text("id,created_at\n1,2001-01-01T00:00:00Z\n")
+    names = [f"{sink['plugin']}-{role}" for role in ("owner", "guest")]
+    task = {"source": {"plugin": "csv", "path": "old.csv"}, "sink": sink | {"mode": "append"}}
+    for name in names:
+        await client.wait(await client.submit({"name": name, **task}))
+    for name in names:
+        await client.change_settings({f"retention.default:{name}": RULE})
+        (report,) = await client.apply_retention(task=name)
+        assert "add shared = true" in str(report.problem)
+    await client.change_settings({f"retention.default:{names[0]}": {**RULE, "shared": True}})
+    (report,) = await client.apply_retention(task=names[0])
+    assert (report.records, report.problem) == (2, None)
+
+
+@pytest.mark.slow
 async def test_an_erasure_reports_that_an_unfinished_plan_may_have_copied_tables(
     node: RunningNode, client: AsyncClient
 ) -> None:
