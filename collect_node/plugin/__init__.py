@@ -11,7 +11,7 @@
     bookmarks     the cursors that a sink stores with its rows
     tables        the options, column rules and errors of table sinks
     journal       decides commits and publications, for a sink that keeps its state in one document
-    outdated      finds replayed records that are older than the stored rows
+    outdated      looks up the stored rows of replayed or removed records
     context       what the node provides to a plugin
     errors        what a plugin raises; `remedies` has the actions that an error can offer
     faults        an error as a value, as reports and the API carry it

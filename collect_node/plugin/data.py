@@ -175,6 +175,7 @@ class Batch(msgspec.Struct):
         change: Set by a source that `captures_changes`.
         removes: Only for a sink that `removes_rows`. The records have only the key, and their rows must go. The batch
             ends where it starts.
+        is_only_version: With `removes`: this run writes no row with one of these keys.
         origins: Only between the node and a transform that `tracks_origins`; see there.
 
     """
@@ -191,6 +192,7 @@ class Batch(msgspec.Struct):
     change: ChangeStep | None = None
     origins: Sequence[int] | None = None
     removes: bool = False
+    is_only_version: bool = False
 
 
 def is_reload_record(batch: Batch) -> bool:

@@ -1,15 +1,41 @@
-"""Finds the records of a replay that are older than the stored rows; see `SinkContext.version_field`."""
+"""Looks up the stored rows of a replay (see `SinkContext.version_field`), or of a batch that `removes`."""
 
+import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 from collect_node.plugin import ordering
-from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.data import Batch, Record
 from collect_node.plugin.errors import RecordError, RecordsRefused
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.types import Field, Schema
 from collect_node.plugin.values import convert_value, to_json_value
+
+_MAX_SEARCHED_ROWS = 20_000
+
+
+async def may_have_removed_rows(
+    batch: Batch, task: str, read_copy: Callable[[CopyContext, RowSelection], AsyncGenerator[Batch, None]]
+) -> bool:
+    """Check whether a table may have a row that the batch `removes`. True if that is not cheap to rule out."""
+    names = batch.schema.key
+    keys = [[record.get(name) for name in names] for record in batch.records]
+    if not batch.is_only_version or any(type(value) not in (int, str) for key in keys for value in key):
+        return True
+    wanted = {*map(tuple, keys)}
+    classes = {tuple(map(type, key)) for key in keys}
+    copy = CopyContext(task=task, stream=batch.stream, key=names, mode="upsert")
+    searched = 0
+    async with contextlib.aclosing(read_copy(copy, RowSelection(keys=keys))) as batches:
+        async for rows in batches:  # a sink may yield its whole table
+            searched += len(rows.records)
+            if rows.rejected or searched > _MAX_SEARCHED_ROWS:
+                return True
+            stored = (tuple(map(row.get, names)) for row in rows.records)
+            if any(tuple(map(type, key)) not in classes or key in wanted for key in stored):
+                return True
+    return False
 
 
 async def refuse_outdated_records(

@@ -9,6 +9,7 @@ from collect_node.plugin import types
 from collect_node.plugin.context import SITE
 from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.types import Field
 
 RESERVED_NAME = "the name is reserved, so it was stored as {}"
@@ -161,9 +162,11 @@ def check_added_values(
 
 def explain_kept_rows(place: str) -> str:
     """Return the warning of a sink that keeps rows because another writer may have written them last."""
+    remedy = Phrase("own-table", "give the task a table of its own")
+    keep = SetOption("sink.on_delete", "keep", 'set on_delete = "keep" in the sink')
     return (
-        f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; give "
-        'the task a table of its own, or set on_delete = "keep" in the sink'
+        f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; {remedy}, "
+        f"or {keep}"
     )
 
 

@@ -25,7 +25,7 @@ class Content(enum.StrEnum):
     OTHER_FILTER = "a copy of this source with another filter"
     COMPLETE_COPY = "a complete copy of this source"
     """Only a sample sees this."""
-    FOREIGN = "data that is no earlier copy of this source"
+    FOREIGN = "data that is not known to be a copy of this source"
 
     @property
     def is_of_other_job(self) -> bool:
@@ -88,7 +88,7 @@ def decide_write(write: PlannedWrite) -> Decision:
 
 def describe_question(write: PlannedWrite) -> str:
     """Say what the job would do, to follow the word "would". Returns "" if there is nothing to ask."""
-    verb = {"replace": "replace", "append": "add to", "upsert": "update by key"}[write.mode]
+    verb = {"replace": "replace", "append": "add to", "upsert": "overwrite the rows with the same key in"}[write.mode]
     effects = {
         Decision.ASK_MODE: f"{verb} {write.content}",
         Decision.ASK_REFRESH: f"start over and replace {write.content}",

@@ -39,7 +39,7 @@ from collect_node.plugin.data import SinkContent
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.journal import TableChange
 from collect_node.plugin.options import OptionProblem, PluginUsage
-from collect_node.plugin.outdated import refuse_outdated_records
+from collect_node.plugin.outdated import may_have_removed_rows, refuse_outdated_records
 from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
     ColumnTypes,
@@ -167,7 +167,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         elif step.action == "truncate":
             await self._truncate_table(write)
         elif batch.removes and not self.context.scope and await self._has_foreign_rows(write.name):
-            self.context.warn(explain_kept_rows(f"table {write.name!r}"))
+            if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
+                self.context.warn(explain_kept_rows(f"table {write.name!r}"))
         else:
             stager = await self._get_stager(write)
             if self._shard.version_field and write.layout == VERSIONS and not self._run.is_staged:

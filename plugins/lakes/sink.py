@@ -39,6 +39,7 @@ from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.outdated import may_have_removed_rows
 from collect_node.plugin.runs import is_same_position, require_current_run
 from collect_node.plugin.tables import (
     DELETED_AT,
@@ -303,7 +304,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if step.action and self._is_mirror:
             await self._apply_action(name, step)
             return
-        if not (batch.records or batch.schema.fields) or (batch.removes and not await self._may_remove_rows(name)):
+        if not (batch.records or batch.schema.fields) or (
+            batch.removes and not await self._may_remove_rows(name, batch)
+        ):
             return
         buffer = await self._get_buffer(batch)
         buffer.source_key = self._shard.key or batch.schema.key
@@ -320,13 +323,14 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             for full in self._buffers.values():
                 await self._run(full.write_files)
 
-    async def _may_remove_rows(self, name: str) -> bool:
+    async def _may_remove_rows(self, name: str, batch: Batch) -> bool:
         """Check that the task has written rows into the table, and that nobody else has."""
         if (record := self._state.tables.get(name)) is None:
             return (name, "") in self._buffers or name in self._stored.tables
         if self.context.scope or (record.is_owned and not await self._run(self._publisher.folder.list_other_writers)):
             return True
-        self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
+        if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
+            self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
         return False
 
     async def _apply_action(self, name: str, step: ChangeStep) -> None:

@@ -207,13 +207,14 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def _add_removals(self, batch: Batch, documents: Sequence[bytes]) -> None:
         is_soft = self.options.on_delete == "soft_delete"
         with translate_mongo_errors(self.options):
+            upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
             if not self.context.scope and (
                 self._has_joined or await verify.has_other_writer(self._target, self._context.task)
             ):
-                self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
+                if not batch.is_only_version or await self._upserts.may_have_keys(upserts):
+                    self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
                 return
-            keys = [build_upsert(data, self._list_key_fields(self._context.key)).key for data in documents]
-            removals = await self._upserts.build_removals(keys, is_soft=is_soft)
+            removals = await self._upserts.build_removals([upsert.key for upsert in upserts], is_soft=is_soft)
             await verify.record_deletions(self._target, 0 if is_soft else len(removals))
         self._buffer.add(batch.end, removals, sum(map(len, documents)))
 

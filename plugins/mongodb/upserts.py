@@ -183,6 +183,9 @@ class UpsertTarget:
         mark = {"$set": {DELETED_AT: dt.datetime.now(dt.UTC)}}
         return [UpdateOne(query | {DELETED_AT: None}, mark) if is_soft else DeleteOne(query) for query in queries]
 
+    async def may_have_keys(self, upserts: Sequence[Upsert]) -> bool:
+        return any([await self.collection.count_documents(query, limit=1) for query in _match_upserts(upserts)])
+
     async def find_outdated(self, upserts: Sequence[Upsert], version_field: str) -> list[int]:
         """Return the indexes of the upserts whose stored document has a higher value in `version_field`."""
         stored: dict[tuple[Any, ...], Any] = {}

@@ -121,9 +121,18 @@ class Writer:
             for load in {step.load, ""}:
                 self._evolutions.pop((self.name_table(batch.stream), load), None)
         elif batch.removes and self._is_shared(name := self.name_table(batch.stream)):
-            self._context.warn(explain_kept_rows(f"table {name!r}"))
+            if not batch.is_only_version or self._may_have_keys(batch):
+                self._context.warn(explain_kept_rows(f"table {name!r}"))
         elif batch.records or batch.schema.fields:
             self._writes.append(self.convert_batch(batch))
+
+    def _may_have_keys(self, batch: Batch) -> bool:
+        write = self.convert_batch(batch)
+        names = [field.name.lower() for field in write.chunk.fields]
+        keys = [[row[names.index(name.lower())] for name in write.key] for row in write.chunk.rows]
+        conditions = self.open_table(name=write.table).select_keys(write.key, keys)
+        counts = (self._store.db.scalar(sa.select(sa.func.count()).where(where)) for where in conditions)
+        return not conditions or any(counts)
 
     def _is_shared(self, name: str) -> bool:
         return not (self._context.scope or self._run.is_staged) and self.open_table(name=name).is_foreign(

@@ -147,8 +147,6 @@ class Days:
         result = self._call(source, *options)
         assert result["state"] == "succeeded", f"a needless refusal: {result['error']} {result['tables']}"
         warnings = result["warnings"]
-        if self._job[:2] == ("cursor-upsert", "filter") and ("west", "items") in self._cursors:
-            warnings = [text for text in warnings if "rows from elsewhere" not in text]  # it must not delete those
         assert may_warn or not warnings, f"a needless warning: {warnings}"
         self._update_model(source)
         self._compare_with_model()

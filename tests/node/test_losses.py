@@ -286,7 +286,7 @@ def test_another_source_replaces_no_copy_unasked(
     ("sink", "more", "question", "ids"),
     [
         ({"key": ["id"]}, INCREMENTAL, "", [0, 1, 2, 3]),
-        ({"several": True}, INCREMENTAL, "update by key", [0, 1, 2, 3]),
+        ({"several": True}, INCREMENTAL, "with the same key", [0, 1, 2, 3]),
         ({"mode": "append"}, {}, "", [0, 1, 2, 3]),
         ({"mode": "append", "several": True}, INCREMENTAL, "twice", [0, 1, 2, 3]),
         ({"mode": "replace"}, {}, "", [0]),

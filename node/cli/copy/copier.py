@@ -174,6 +174,7 @@ class Copier:
         self._overlaps = 0
         self._earlier_letters: list[DeadLetterItem] = []
         """Those of a state that this call has discarded."""
+        self._reload_warning = ""
         self._shown_warnings: dict[str, list[str] | None] = {}
 
     async def copy(self) -> None:
@@ -627,7 +628,8 @@ class Copier:
     async def _confirm_start(self, *, replaces: bool, obstacle: str) -> None:
         if Decision.RELOAD in await self._confirm_writes(replaces=replaces, obstacle=obstacle):
             deletes = any(map(deletes_rows, self._job.task.spec.sink))
-            self.result.warnings.append(RELOADED_WARNING.format(" despite on_delete" if deletes else ""))
+            self._reload_warning = RELOADED_WARNING.format(" despite on_delete" if deletes else "")
+            self.result.warnings.append(self._reload_warning)
 
     def _should_replace(self, *, has_conflict: bool) -> bool:
         """Decide whether a start-over begins a new generation. For an append or upsert, that must lose nothing."""
@@ -785,6 +787,9 @@ class Copier:
         if code == STEP_FAILED:
             raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
         if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):
+            if not (task.run and task.run.records.written):
+                untrue = (self._reload_warning, DUPLICATES_WARNING)
+                self.result.warnings[:] = [text for text in self.result.warnings if text not in untrue]
             reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
             raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
         self._deliver_files(is_empty=self._check_empty_file(task))

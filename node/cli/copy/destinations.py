@@ -225,8 +225,9 @@ class Destinations:
             "upsert": sink.can_upsert,
         }
         choices = "|".join(mode for mode, is_possible in modes.items() if is_possible)
+        state_mode = Phrase("write-mode", "set the mode of the sink to")
         remedies = {
-            Decision.ASK_MODE: f"to say what you mean, {Phrase('write-mode', 'set the mode of the sink to')} {choices}",
+            Decision.ASK_MODE: f"to say what you mean, {state_mode} {choices}",
             Decision.ASK_REFRESH: "--reload in place of --full-refresh keeps them" if sink.upserts else None,
             Decision.ASK_DUPLICATES: "--full-refresh replaces them instead" if sink.can_replace else None,
             Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
@@ -234,6 +235,8 @@ class Destinations:
         if write.mode == "replace" and self.job.adds_records and stream:
             option = suggest_stream_option(stream, "mode", "replace")
             return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"
+        if write.content.is_of_other_job and not (self.job.states_mode or self.job.is_named or self.options.reload):
+            remedies[Decision.ASK_DELETES] = f"to keep them, {state_mode} upsert"  # see `needs_own_name`
         return remedies[decide_write(write)]
 
     @property

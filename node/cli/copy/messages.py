@@ -26,6 +26,7 @@ COMMAND_WORDING = {
     "apply": "repeat `collect copy`",
     "apply-and-retry": "repeat the command",
     "reset-state": "--full-refresh",
+    "own-table": "run once with --full-refresh, which also deletes the rows of other jobs",
     "new-secret": "put it into the environment variable NAME",
     "step": "{side}",
     "node": "this host",
@@ -63,6 +64,8 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "sftp-host-key": "update ~/.ssh/known_hosts or SSH_HOST_KEY",
 }
 """For a copy whose source and sink are arguments."""
+PYTHON_WORDING = {"write-mode": "set write_mode= to"}
+"""For a copy of the data of a Python program."""
 
 
 class CopyFailed(CommandError):

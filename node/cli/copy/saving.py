@@ -19,6 +19,8 @@ from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
+from node.spec.masks import hides_cursor, list_mask_secrets
+from node.spec.streams import list_all_transforms
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
 from plugins.traits import get_traits
@@ -112,6 +114,11 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str
         effect = "loads all tables again, because the command ran without --keep-slot"
     elif not (can_keep_bookmarks(spec, registry) or registry.get_source(spec.source["plugin"]).captures_changes):
         effect = "starts from the beginning, because the sink does not have the state of this copy"
+    elif spec.incremental and hides_cursor(spec, "") and not list_mask_secrets(list_all_transforms(spec)):
+        effect = (
+            "cannot continue from a hidden cursor without a mask_key: an upsert reads all rows again, and an append "
+            "is refused, so give it a new destination"
+        )
     return [*steps, f"Stop using the command. The task {effect}"]
 
 

@@ -40,6 +40,7 @@ from node.cli.copy.logins import add_logins, ask_for_password
 from node.cli.copy.messages import (
     ARGUMENT_WORDING,
     COMMAND_WORDING,
+    PYTHON_WORDING,
     STREAM_WORDING,
     CopyFailed,
     format_message,
@@ -126,6 +127,7 @@ def run_copies(
         with (
             keep_only_critical_logs(),
             use_wording(ARGUMENT_WORDING if arguments.sink else COMMAND_WORDING),
+            use_wording(PYTHON_WORDING if arguments.channel else {}),
             _translate_errors(),
             _create_scratch_folder() as scratch,
         ):
@@ -203,7 +205,7 @@ def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool) -> None:  # noqa: 
         confirm_losses(shown, yes=False)
     except CommandError as error:
         text = describe_losses(shown) if lacks_mode and isinstance(error, UsageError) else str(error)
-        raise CopyFailed(text.replace("\n", " "), "unconfirmed", error.code) from None
+        raise CopyFailed(text.replace("\n", " ") if len(shown) == 1 else text, "unconfirmed", error.code) from None
 
 
 def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:

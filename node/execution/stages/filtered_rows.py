@@ -120,9 +120,8 @@ class FilteredRows:
             self._warn_of_shared_key("is not unique in the source", 'set on_delete = "delete" if the latest row counts')
         if not gone:
             return result, None
-        return self._drop_earlier_versions(result, gone.keys() & stored), self._build_removal(
-            batch, keys, gone.values()
-        )
+        removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_unique)
+        return self._drop_earlier_versions(result, gone.keys() & stored), removal
 
     def _name_stream(self, batch: Batch) -> str:
         return self._facts.stream_name or batch.stream

@@ -43,7 +43,16 @@ from collect_node.plugin.tables import (
 )
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
-from plugins.sql.database import Column, Database, ExtendedLines, ForeignKey, TableSchema, build_assignments, match_keys
+from plugins.sql.database import (
+    Column,
+    Database,
+    ExtendedLines,
+    ForeignKey,
+    SqlCondition,
+    TableSchema,
+    build_assignments,
+    match_keys,
+)
 from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_scope_key_error, decode_batch
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -336,9 +345,26 @@ class ShardWriter(SinkPart):
         if not batch.records or await self.schemas.describe_table(self._destinations[name].table) is None:
             return []
         if not self.staged and await self.ownership.is_table_shared(name):
-            self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+            if not batch.is_only_version or await self._has_any_key(name, batch):
+                self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
             return []
         return await self._prepare_deletions(name, batch)
+
+    async def _has_any_key(self, name: str, batch: Batch) -> bool:
+        select = f"SELECT 1 FROM {self.schemas.quote_table(name)}"
+        for where in await self._match_rows(name, (await self._fit_batch(name, batch, partial=True)).values):
+            if await self.db.fetch_rows(f"{select} WHERE {where.text} LIMIT 1", *where.values):
+                return True
+        return False
+
+    async def _match_rows(self, name: str, values: ColumnValues) -> list[SqlCondition]:
+        """Return one condition for each statement that selects the stored rows with the keys of these rows."""
+        key = await self._find_columns(self._destinations[name].table, self._key)
+        rows = [*zip(*(self._encode_column(column, values[field]) for field, column in key.items()), strict=True)]
+        return [
+            self.db.writer.match_encoded_keys([*key.values()], rows[start : start + ROWS_PER_STATEMENT])
+            for start in range(0, len(rows), ROWS_PER_STATEMENT)
+        ]
 
     def _choose_on_delete(self, *, removes: bool) -> OnDelete:
         return "delete" if removes and self.on_delete == "keep" else self.on_delete
@@ -390,10 +416,7 @@ class ShardWriter(SinkPart):
         if columns.keys() != {*map(db.fold_case, self._key)}:
             await db.execute(update)
             return
-        key = await self._find_columns(self._destinations[write.name].table, self._key)
-        rows = [*zip(*(self._encode_column(column, write.values[field]) for field, column in key.items()), strict=True)]
-        for start in range(0, len(rows), ROWS_PER_STATEMENT):
-            where = db.writer.match_encoded_keys([*key.values()], rows[start : start + ROWS_PER_STATEMENT])
+        for where in await self._match_rows(write.name, write.values):
             await db.execute(f"{update} WHERE {where.text}", *where.values)
 
     async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:

@@ -12,8 +12,9 @@ import duckdb
 import msgspec
 import pytest
 
-from collect_node.plugin import Record
-from collect_node.plugin.table_suite import SinkDriver
+from collect_node.plugin import Batch, Record
+from collect_node.plugin.table_suite import TABLE, SinkDriver
+from collect_node.plugin.types import Field, Schema, Type
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
@@ -216,3 +217,20 @@ async def test_files_of_another_partitioning_are_not_replaced(place: Place) -> N
     await place.load("t", make_rows("a", 1), partition=["id"])
     assert "not partitioned by day" in (await place.run("t", make_rows("a", 2), replace_by="day")).error
     assert place.read() == [(1, "a")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", [name for name in TARGETS if name != "clickhouse"])  # it refuses such a table
+async def test_a_removal_warns_only_if_its_row_may_be_stored(system: str, request: pytest.FixtureRequest) -> None:
+    driver = SinkDriver(TARGETS[system](request.getfixturevalue))
+    fields = (Field("id", Type("int64"), nullable=False), Field("v", Type("int64")))
+    driver.target.create_table(TABLE, Schema(fields, ("id",)), [{"id": 9, "v": 9}])
+    await driver.load([{"id": 1, "v": 1}])
+    removal = Batch(TABLE, [], None, None, schema=Schema(fields[:1], ("id",)), removes=True)
+    for key, is_only_version, warns in ((5, True, False), (1, True, True), (5, False, True)):
+        driver.warnings.clear()
+        batch = msgspec.structs.replace(removal, records=[{"id": key}], is_only_version=is_only_version)
+        await driver.write_shard(run := driver.begin_run(), [batch])
+        await driver.publish_run(run)
+        assert bool(driver.warnings) == warns, (key, is_only_version)
+    driver.expect_rows({1: 1, 9: 9}, "a shared table keeps its rows")

@@ -40,7 +40,8 @@ def read_error(*arguments: str, code: int = 1) -> tuple[str, str]:
     """Return the code and the message, which must not speak of a node."""
     error = read_result(*arguments, code=code).error
     assert error is not None
-    assert not re.search(r"\b(node|root|secret|task)\b|host:[a-z]|\n", error.message.replace(str(Path.home()), "~"))
+    assert not re.search(r"\b(node|root|secret|task)\b|host:[a-z]", error.message.replace(str(Path.home()), "~"))
+    assert "\n" not in error.message or error.message.count("the copy would") > 1  # each question has a line
     return error.code, error.message
 
 

@@ -163,6 +163,14 @@ def test_a_job_without_a_bookmark_takes_the_cursor_of_its_state_folder() -> None
     expect_rows(copy_in_container(*APPEND), 1)
 
 
+def test_a_refused_copy_does_not_claim_a_reload(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEY", "a long and random key")
+    read_result(*ORDERS, *hide_fields(HASH))
+    shutil.rmtree(locate_state())
+    monkeypatch.setenv("KEY", "another long and random key")
+    assert read_result(*ORDERS, *hide_fields(HASH), code=1).warnings == []
+
+
 @pytest.mark.parametrize(
     ("options", "rows"), [(HASH, 1), ('drop = ["email"]', 1), ('drop = ["version"]', 3)], ids=["key", "open", "lost"]
 )

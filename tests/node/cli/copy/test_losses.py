@@ -161,7 +161,7 @@ def test_a_copy_asks_before_it_overwrites_foreign_redis_hashes(redis: str) -> No
     arguments = ("t.csv", redis, "--set", 'sink.hash="foreign-user:{id}"')
     with Redis.from_url(redis) as client:
         client.hset("foreign-user:1", "name", "mine")
-        assert "no earlier copy of this source" in read_error(*arguments, code=2)[1]
+        assert "not known to be a copy of this source" in read_error(*arguments, code=2)[1]
         assert client.hgetall("foreign-user:1") == {b"name": b"mine"}
         read_result(*arguments, "--yes")
         assert client.hget("foreign-user:1", "name") == b"a"

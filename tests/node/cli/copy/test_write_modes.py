@@ -83,6 +83,24 @@ def test_upserts_with_two_filters_keep_the_rows_of_each_other(options: tuple[str
 
 
 @pytest.mark.parametrize("sink", ["copy.db", "delta:t"])
+def test_an_edited_filter_warns_only_of_stored_rows_and_its_remedies_work(sink: str) -> None:
+    create_table("shop.db", 1, 3)
+    arguments: tuple[str, ...] = ("shop.db", sink, "-t", "t", *CURSOR, "--where")
+    read_result(*arguments, '"at" < 5')
+    assert "add --write-mode upsert" in read_error(*arguments, '"at" < 6', code=2)[1]
+    arguments += ('"at" < 6', "--write-mode", "upsert")
+    read_result(*arguments)
+    run_sql("shop.db", "INSERT INTO t VALUES (2, 7)")
+    assert read_result(*arguments).warnings == []
+    run_sql("shop.db", "UPDATE t SET at = 8 WHERE id = 3")
+    assert "once with --full-refresh" in str(read_result(*arguments).warnings)
+    read_result(*arguments, "--full-refresh", "--yes")
+    run_sql("shop.db", "UPDATE t SET at = 9 WHERE id = 1")
+    assert read_result(*arguments).warnings == []
+    assert not (FORMATS["delta"].read(Path.cwd(), "t").num_rows if sink == "delta:t" else read_ids())
+
+
+@pytest.mark.parametrize("sink", ["copy.db", "delta:t"])
 def test_on_delete_keeps_a_row_that_somebody_has_added(sink: str) -> None:
     Path("t.csv").write_text("id\n1\n")
     arguments = ("t.csv", sink, "--key", "id", "--set", "sink.on_delete=delete")
