@@ -492,6 +492,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     async def read_content(self, task: str) -> SinkContent:
         state = await self._read_state(task)
+        folder = (await self._open_task(task)).folder
+        is_shared = not self.context.scope and bool(state.tables and await self._run(folder.list_other_writers))
         has_records = False
         is_foreign: dict[str, bool] = {}
         for name in state.tables or [""]:
@@ -499,7 +501,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             record = state.tables.get(name)
             rows = snapshot.rows if snapshot else 0
             is_own = False
-            if record is not None and record.is_owned and not record.has_added_rows:
+            if record is not None and record.is_owned and not (record.has_added_rows or is_shared):
                 is_committing = name in state.pending or bool(snapshot and snapshot.marker > record.marker)
                 is_own = rows <= record.rows or is_committing
             has_records = has_records or rows > 0 or bool(state.bookmarks and name in state.pending)
