@@ -31,7 +31,7 @@ def _surroundings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_each_option_of_the_command_is_a_keyword() -> None:
-    renamed = {"sink_format": "format", "settings": "set", "output": "check"}
+    renamed = {"sink_format": "format", "settings": "set", "output": "check", "quiet": "progress"}
     assert {renamed.get(name, name) for name in get_type_hints(copy_data)} <= set(get_type_hints(copy))
 
 
