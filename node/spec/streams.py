@@ -231,7 +231,8 @@ def _describe_missing_key(table: PluginTable, stream: Stream, steps: Sequence[_S
     for field in table.get("key", ()):
         if not may_have_field(field, stream.schema.index_fields(), steps):
             near = columns.get(field.casefold(), field)
-            return f", and it has no field {field!r}" + f" (did you mean {near!r}?)" * (near != field)
+            hint = f" (did you mean {near!r}?)" if near != field else ""
+            return f", and it has no field {field!r}{hint}"
     return ""
 
 
