@@ -54,7 +54,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, Totals
+from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, Totals, split_shard_key
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned
@@ -480,6 +480,7 @@ class TaskReader:
         shards = []
         spec = self.effective.spec
         conceal = functools.partial(conceal_position, spec)
+        copiers = self._map_copied_streams(run)
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
             known = status or _NOT_STARTED
             low, high = plan.covers if plan.covers is not None else (conceal(plan.start), conceal(plan.end))
@@ -487,7 +488,7 @@ class TaskReader:
                 id=plan.key,
                 run=run,
                 state=state,
-                node=known.node or None,
+                node=known.node or copiers.get(split_shard_key(plan.key)[0]),
                 token=list(status.token) if status else None,
                 attempt=known.attempt,
                 from_=low,
@@ -501,6 +502,11 @@ class TaskReader:
             )
             shards.append(shard)
         return shards
+
+    def _map_copied_streams(self, run: str) -> dict[str, str]:
+        """Map the small streams that the planning job has copied itself to its node. Their shards had no lease."""
+        plan = merge.pick_plan(self.facts.runs.get(run, NO_RUN))
+        return {stream.name: plan.node for stream in plan.streams if stream.copied is not None} if plan else {}
 
     def compute_coverage(self) -> Coverage:
         spec = self.effective.spec
