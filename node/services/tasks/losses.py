@@ -379,6 +379,7 @@ class TaskLosses:
             return Content.HISTORY
         if (
             not self._has_written(stream)
+            or (self._was_always_skipped(stream) and not self._reader.desired.deleted)
             or self._is_history(stream)
             or not _is_selected(stream.name, after, self._source)
         ):
