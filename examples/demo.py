@@ -23,14 +23,14 @@ from rich.console import Console
 from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Shard, Task
 from examples.bars import Bars
-from examples.nodes import DemoError, Mesh, Node
+from examples.nodes import STEP_TIMEOUT, DemoError, Mesh, Node
 
 HERE = Path(__file__).parent
 OUT = Path("out/demo")
 SINCE, BEFORE = "2013-03-01", "2013-04-01"
 KILL_AT = 0.3
 """part of the full collection that is written when a node is killed"""
-TIMEOUT = 110.0
+TIMEOUT = 360.0
 """seconds, after which the demo has failed"""
 
 SPECS: dict[str, dict[str, Any]] = {
@@ -124,13 +124,13 @@ class Demo:
 
     async def wait_for_takeover(self, client: AsyncClient, task: Task, orphan: Shard, victim: Node) -> str:
         """Wait until another node has the shard, and return that node's name."""
-        end = time.monotonic() + 40
+        end = time.monotonic() + STEP_TIMEOUT
         while time.monotonic() < end:
             for shard in await client.list_shards(task.id):
                 if shard.id == orphan.id and shard.node and shard.node not in (victim.id, victim.name):
                     return self.mesh.name_of(shard.node)
             await asyncio.sleep(0.1)
-        raise DemoError(f"nobody took shard {orphan.id} of task {task.id} over within 40 s")
+        raise DemoError(f"nobody took shard {orphan.id} of task {task.id} over within {STEP_TIMEOUT} s")
 
     def compare_rows(self) -> None:
         """Compare the published rows with the source, counting duplicates."""

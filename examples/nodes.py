@@ -16,6 +16,8 @@ from collect_node import AsyncClient
 COMMAND = Path(sys.executable).with_name("collect-node")
 NAMES = ("a", "b", "c")
 FACTS = re.compile(r"^collect-node \S+ \S+ \((?P<id>\S+)\) in .*\nhttp +(?P<url>\S+)\nmesh +\S+\n", re.MULTILINE)
+STEP_TIMEOUT = 120
+"""seconds that one step may take; a busy host needs many times as long as an idle one"""
 SHOWN = 1500
 """last characters of a node's log that a failure shows"""
 
@@ -46,7 +48,7 @@ class Node:
         return self._process.pid
 
     async def start(self, *more: str) -> None:
-        """Start it and wait, at most 30 s, for its first lines."""
+        """Start it and wait for its first lines."""
         flags = [
             "--name",
             self.name,
@@ -59,7 +61,7 @@ class Node:
         ports = ["--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
         log = self._folder / f"{self.name}.log"
         self._process = self._spawn([*flags, *ports, *more], log)
-        end = time.monotonic() + 30
+        end = time.monotonic() + STEP_TIMEOUT
         while not (found := FACTS.search(text := log.read_text(errors="replace"))):
             if self._process.poll() is not None or time.monotonic() > end:
                 raise DemoError(f"node {self.name} did not start:\n{text[-SHOWN:]}")
@@ -125,14 +127,14 @@ class Mesh:
             await node.start("--join", token)
 
     async def ready(self, client: AsyncClient) -> None:
-        """Wait, at most 30 s, until the mesh sees all nodes alive and ready."""
-        end = time.monotonic() + 30
+        """Wait until the mesh sees all nodes alive and ready."""
+        end = time.monotonic() + STEP_TIMEOUT
         while True:
             seen = {node.id for node in (await client.get_cluster()).nodes if node.state == "alive" and node.ready}
             if seen >= {node.id for node in self.nodes}:
                 return
             if time.monotonic() > end:
-                raise DemoError(f"only {len(seen)} of {len(self.nodes)} nodes are ready after 30 s")
+                raise DemoError(f"only {len(seen)} of {len(self.nodes)} nodes are ready after {STEP_TIMEOUT} s")
             await asyncio.sleep(0.1)
 
     def name_of(self, node: str) -> str:
