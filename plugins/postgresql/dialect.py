@@ -163,6 +163,24 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
 """By SQLSTATE or its class, the first two characters."""
 
 
+class _OptionalTlsLoop:
+    """An event loop for the driver that keeps the connection when a server has no TLS, as libpq does.
+
+    With a TLS context of ours, the driver would fail, and a second connection would cost the server another process.
+    """
+
+    def __init__(self, loop: Any) -> None:
+        self._loop = loop
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    async def create_connection(self, *arguments: Any, **options: Any) -> Any:
+        transport, protocol = await self._loop.create_connection(*arguments, **options)
+        protocol.ssl_is_advisory = True
+        return transport, protocol
+
+
 class Postgresql(ServerDatabase):
     """A connection to PostgreSQL."""
 
@@ -200,6 +218,7 @@ class Postgresql(ServerDatabase):
 
         settings = self._settings
         url = self._settings.url
+        loop = TunnelLoop(settings.route.tunnel) if settings.route.tunnel else asyncio.get_running_loop()
         connect = functools.partial(
             asyncpg.connect,
             host=url.socket or settings.address or url.host,
@@ -210,7 +229,7 @@ class Postgresql(ServerDatabase):
             statement_cache_size=0,
             server_settings=_REPLICATION_SETTINGS if settings.replication else None,
             timeout=None,
-            loop=settings.route.tunnel and TunnelLoop(settings.route.tunnel),
+            loop=_OptionalTlsLoop(loop) if settings.tls == "auto" else loop,
         )
         async with self.guard_call(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing

@@ -48,6 +48,7 @@ class Relay:
     def __init__(self, port: int, limit: float) -> None:
         self._target, self.limit = port, limit
         self.messages = 0
+        self.connections = 0
         self.keepalive: list[bool] = []
         """For each connection, whether the client has turned on TCP keepalive."""
         self._writers: list[asyncio.StreamWriter] = []
@@ -64,6 +65,7 @@ class Relay:
                 writer.transport.abort()
 
     async def _on_connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections += 1
         self._writers.append(writer)
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target)
         self._writers.append(far_writer)

@@ -255,6 +255,18 @@ def test_a_url_chooses_the_encryption(query: str, option: Any, tls: str) -> None
     assert ConnectionSettings(url=parse_database_url(f"postgresql://u@h/d?{query}"), tls=option).tls == tls
 
 
+async def test_a_server_without_tls_gets_one_connection(postgresql: str) -> None:
+    base = ScratchDatabase(postgresql)
+    relay = Relay(parse_database_url(base.url).port, math.inf)
+    async with relay.listen() as host:
+        url = parse_database_url(replace_host(base, host))
+        db = await ConnectionSettings(url=url).create_database().connect()
+        await db.close()
+        assert relay.connections == 1
+        with pytest.raises(Retryable, match="does not encrypt"):
+            await ConnectionSettings(url=url, tls="on").create_database().connect()
+
+
 async def test_a_url_with_several_hosts_leads_to_the_one_with_the_role(postgresql: str, tmp_path: Path) -> None:
     base = ScratchDatabase(postgresql)
     url = base.url.replace("@", f"@127.0.0.1:{reserve_ports(1)},")
