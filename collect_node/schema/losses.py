@@ -17,12 +17,14 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
     - `tables`: the tables, collections or folders that it concerns.
     - `rows`: how many rows are at risk, or null if that is unknown. It is 0 if the loss does not consist of rows.
     - `alternative`: another action that keeps the data, if there is one.
+    - `can_reload`: that action is a reload by key.
     """
 
     effect: str
     tables: tuple[str, ...] = ()
     rows: int | None = None
     alternative: str | None = None
+    can_reload: bool = False
 
 
 def describe_losses(losses: Iterable[Loss]) -> str:

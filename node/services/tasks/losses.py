@@ -396,9 +396,12 @@ class TaskLosses:
         if write.content is Content.FOREIGN:
             effect = f"read another source than {_name_endpoint(self._spec.source)}, and {effect}"
             alternative = "to keep the two apart, also choose another table or folder"
-        tables = self._name_tables(chosen, self._spec)
         return Loss(
-            effect=f"{self._name} would {effect}", tables=tables, rows=self._count_rows(chosen), alternative=alternative
+            effect=f"{self._name} would {effect}",
+            tables=self._name_tables(chosen, self._spec),
+            rows=self._count_rows(chosen),
+            alternative=alternative,
+            can_reload=write.content is Content.HISTORY and alternative is not None,
         )
 
     def _offer_reload(self, after: TaskSpec) -> str | None:

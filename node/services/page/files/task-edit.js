@@ -178,8 +178,7 @@ function renderLoss({ effect, tables }) {
     prose(tables.length > 0 ? `${effect}: ${tables.join(', ')}.` : `${effect}.`));
 }
 
-const canReload = ({ losses }) =>
-  losses.length > 0 && losses.every(({ alternative }) => alternative?.includes('--reload'));
+const canReload = ({ losses }) => losses.length > 0 && losses.every((loss) => loss.can_reload);
 
 function renderPlan(plan, isOutdated, buttons) {
   const formatPart = (part, index, parts) => {
