@@ -39,8 +39,13 @@ def advance_bookmarks(text: str, run: RunSummary) -> str:
             }
         elif kept.get(new.source, new).run not in (new.after, new.run):
             raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
+        kept = {source: old for source, old in kept.items() if not _is_overwritten(old, new)}
         kept[new.source] = new
     return msgspec.json.encode([*kept.values()]).decode() if kept else ""
+
+
+def _is_overwritten(old: Bookmark, new: Bookmark) -> bool:
+    return bool(new.rows) and old.rows == new.rows and old.transforms != new.transforms
 
 
 def occurs_in_bookmarks(erasure: Erasure, text: str) -> bool:

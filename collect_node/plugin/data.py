@@ -439,6 +439,8 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
         after: The run whose cursor it has continued; "" if there was none. None: it reads all rows each time.
         state: JSON text that only the node understands, such as the cursor and the files that were read.
         lost_runs: Runs whose rows were gone when this one began. Their bookmarks are deleted.
+        rows, transforms: Digests of the rows that it upserts, and of how it changes them. The bookmarks of the same
+            rows with other transforms are deleted, because this run overwrites their values.
 
     """
 
@@ -448,6 +450,8 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
     after: str | None = None
     state: str = ""
     lost_runs: tuple[str, ...] = ()
+    rows: str = ""
+    transforms: str = ""
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):

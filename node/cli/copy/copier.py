@@ -30,7 +30,7 @@ from collect_node.schema.copy import CopyResult
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, ErrorEntry, Task
 from node.cli.copy import files
-from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, is_copy_overwritten, list_accepted_names
+from node.cli.copy.cursors import FolderState, choose_start, is_copy_gone, list_accepted_names
 from node.cli.copy.destinations import Destinations, is_expendable
 from node.cli.copy.job import (
     OPERATIONAL_KEYS,
@@ -402,9 +402,6 @@ class Copier:
                 continue
             self._shown_warnings.setdefault(stream.name, None if saved.run else [])
             agrees &= not (is_copy_gone(self._job, stream) or (saved.run and saved.generation < sink.generation))
-            if is_copy_overwritten(stream, self._node.request) and not is_copy_gone(self._job, stream):
-                stream.saved = saved.drop_cursor()
-                agrees = False
             if saved.places and stream.draft and {*saved.places}.isdisjoint(stream.draft.places):
                 self.result.warnings.append(CLONE_WARNING)
         return agrees

@@ -20,7 +20,6 @@ from node.execution.host.binding import ONLY_STREAM
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.restoring import rename_saved_names
 from node.execution.pipeline.bookmarks import SavedState, select_fields, select_names
-from node.spec.effective import keeps_rows
 from state import merge
 from state.facts import BoundNames, Fields
 
@@ -84,16 +83,6 @@ def is_copy_gone(job: CopyJob, stream: InspectedStream) -> bool:
     if saved is None or stream.sinks[0].content.has_records or job.task.spec.expect.consumed:
         return False
     return saved.cursor is not None or (bool(saved.notes) and job.task.spec.incremental is None)
-
-
-def is_copy_overwritten(stream: InspectedStream, request: str) -> bool:
-    """Check whether the same source was upserted with other transforms since the bookmark. That voids a cursor."""
-    sink = stream.sinks[0]
-    identity = sink.identity
-    if not (stream.saved and stream.saved.run and identity and sink.upserts and sink.has_other_transforms):
-        return False
-    has_own_rows = sink.has_other_filter and keeps_rows(sink.table)
-    return identity.request == request and stream.saved.run not in (identity.run, identity.after) and not has_own_rows
 
 
 def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> SavedState:

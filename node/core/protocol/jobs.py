@@ -81,7 +81,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
 class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     """What a job needs to leave a bookmark for one stream.
 
-    `source`, `lost_runs`: see `Bookmark`.
+    `source`, `lost_runs`, `rows`, `transforms`: see `Bookmark`.
     `places`: digests of the address and of the running server, which both differ for a clone.
     `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
     """
@@ -89,6 +89,8 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     source: str
     places: tuple[str, ...] = ()
     lost_runs: tuple[str, ...] = ()
+    rows: str = ""
+    transforms: str = ""
     is_hidden: bool = False
     cursor: Any = None
     notes: dict[str, Any] = {}

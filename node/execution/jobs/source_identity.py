@@ -16,10 +16,11 @@ from node.core.protocol.jobs import BookmarkDraft
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.connections import CONNECTION_KEYS
-from node.spec.effective import drop_operational_options, has_keys_in_all_sinks
+from node.spec.effective import drop_operational_options, has_keys_in_all_sinks, keeps_rows
 from node.spec.masks import hides_cursor, hides_field, hides_values
 from node.spec.model import split_path
 from node.spec.streams import choose_cursor_field, merge_stream_rules
+from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
 from plugins.capabilities import IdentifiesServer, ServerIdentity
 from plugins.registry import PluginRegistry
@@ -55,14 +56,19 @@ async def draft_bookmarks(
     address = hash_parts(options.pop("url", ""), tunnel.rpartition("@")[2])
     server = await source.identify_server() if isinstance(source, IdentifiesServer) else ServerIdentity()
     common = [server.database or address, "" if is_named else _hash_account(table, source, address)]
-    return {
-        stream.facts.stream_name: BookmarkDraft(
-            source=hash_parts(common, _describe_stream(stream, options, server.schema)),
+    drafts = {}
+    for stream in streams:
+        place, steps, *reading = _describe_stream(stream, options, server.schema)
+        spec = stream.facts.spec
+        own_filter = hash_filter(spec) if keeps_rows(spec.sink[0]) else ""  # it leaves the other rows alone
+        drafts[stream.facts.stream_name] = BookmarkDraft(
+            source=hash_parts(common, [place, steps, *reading]),
+            rows=hash_parts(common, place, own_filter) if spec.sink[0].get("mode") == "upsert" else "",
+            transforms=hash_parts(steps),
             places=(address, hash_parts(server.instance)),
             is_hidden=await _may_reveal_values(stream, source),
         )
-        for stream in streams
-    }
+    return drafts
 
 
 def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema: str) -> list[object]:

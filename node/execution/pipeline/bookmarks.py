@@ -98,6 +98,8 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         after=None if job.mode == "full" else job.past.last_run,
         state=msgspec.json.encode(state).decode(),
         lost_runs=draft.lost_runs,
+        rows=draft.rows,
+        transforms=draft.transforms,
     )
 
 

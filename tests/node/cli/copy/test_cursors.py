@@ -135,6 +135,16 @@ def test_an_upsert_reloads_when_an_edit_is_undone(edit: tuple[str, str]) -> None
     expect_rows(read_result(*ORDERS), 1)
 
 
+def test_a_job_with_the_same_name_does_not_hide_an_undone_edit() -> None:
+    Path("shop.csv").write_text("id\n9\n")
+    upsert = (*ORDERS, "--key", "id")
+    read_result(*upsert)
+    read_result(*upsert, "--compute", "email='other'")
+    read_result("shop.csv", "dwh.db", "--table", "orders", "--key", "id")
+    read_result(*upsert)
+    assert run_sql("dwh.db", "SELECT email FROM orders ORDER BY id") == ["a@b"] * 3 + [None]
+
+
 def test_a_job_with_the_same_name_does_not_hide_that_the_table_was_emptied() -> None:
     Path("shop.csv").write_text("id\n9\n")
     read_result(*ORDERS)
