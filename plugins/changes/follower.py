@@ -213,6 +213,7 @@ class LogFollower:
         if self._is_first and (earlier := self._task.earlier_tables):
             await self._stop_unmasked_before_reload(earlier)
         await self._poll_catalog()
+        self._source.snapshot_tables &= {*self._loads.by_table}
         self._is_first = False
         self._has_copy = False
 
@@ -247,6 +248,8 @@ class LogFollower:
             self._add_page(table, page)
         if not loads.by_table.keys().isdisjoint(changed):
             await self._source.wait_until_visible()
+            if self._task.publishes:
+                await loads.report_overlap({event.table for event in events if type(event) is Change})
         first = len(self._batches)
         for event in events:
             if type(event) is Change:

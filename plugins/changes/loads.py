@@ -12,6 +12,10 @@ Papapanagiotou, 2020), without its watermarks, which would need a table in the s
 
 A page may be newer than the changes that follow it. The hidden table then goes back in time for a moment, which is why
 it is swapped in only at the end.
+
+A reader of events has no hidden table, and would count such a change twice. So a source may offer it a snapshot of the
+position at which its log begins; see `LogSource.snapshot_tables`. The log waits until these tables are read. One that
+loses the snapshot continues by the rules above, and the user is told if it changes meanwhile.
 """
 
 import asyncio
@@ -26,6 +30,10 @@ from plugins.changes.log import LogSource, TablePage
 
 MAX_READERS = 4
 """Connections that read tables at the same time."""
+_OVERLAP = (
+    "changed during its load, so a change may be both in a loaded row and in an event. The last event of each key is "
+    "right; let consumers that add up events deduplicate them by key (Flink: table.exec.source.cdc-events-duplicate)"
+)
 
 
 @dataclasses.dataclass(eq=False)
@@ -40,6 +48,7 @@ class TableLoad:
     keyless: bool
     planned: tuple[list[Any], Any] | None = None
     horizon: Any = None
+    has_overlap: bool = False
     reads: dict[int | None, asyncio.Task[Any]] = dataclasses.field(default_factory=dict)
 
 
@@ -55,7 +64,12 @@ class TableLoads:
 
     @property
     def holds_log(self) -> bool:
-        """Whether a table without a key is being read. Its changes cannot be applied before all its rows."""
+        """Whether a table is being read from a snapshot. Its changes cannot be applied before all its rows."""
+        states = (self.by_table[table].state for table in self._source.snapshot_tables)
+        return self._reads_keyless_table or any(state.ranges != [] for state in states)
+
+    @property
+    def _reads_keyless_table(self) -> bool:
         return any(load.keyless and load.state.ranges for load in self.by_table.values())
 
     def add_load(self, table: str, state: TableState, *, keyless: bool) -> None:
@@ -64,6 +78,7 @@ class TableLoads:
 
     def cancel_load(self, table: str) -> None:
         if (load := self.by_table.pop(table, None)) is not None:
+            self._source.snapshot_tables -= {table}
             for read in load.reads.values():
                 read.cancel()
                 self._cancelled.add(read)
@@ -78,6 +93,14 @@ class TableLoads:
         for table in [*self.by_table]:
             self.cancel_load(table)
         await asyncio.gather(*self._cancelled, return_exceptions=True)
+
+    async def report_overlap(self, changed: Collection[str]) -> None:
+        """Tell a reader of events about those of the `changed` tables whose pages may contain the same changes."""
+        for table in sorted((self.by_table.keys() & changed) - self._source.snapshot_tables):
+            load = self.by_table[table]
+            if not (load.keyless or load.has_overlap):
+                load.has_overlap = True
+                await self._source.context.alert(f"table {table} {_OVERLAP}")
 
     def list_reads(self) -> list[asyncio.Task[Any]]:
         return [read for load in self.by_table.values() for read in load.reads.values()]
@@ -116,9 +139,9 @@ class TableLoads:
         """Start as many reads as are allowed. `log`: the position up to which changes were delivered
         and are visible.
         """
-        for load in self.by_table.values():
-            if load.state.ranges is None and load.planned and self._source.has_reached(log, load.planned[1]):
-                if load.keyless and self.holds_log:  # each holds a connection until its last page
+        for table, load in self.by_table.items():
+            if load.state.ranges is None and load.planned and self._has_reached(table, log, load.planned[1]):
+                if load.keyless and self._reads_keyless_table:  # each holds a connection until its last page
                     continue
                 load.state.ranges = load.planned[0]
         free = MAX_READERS - len(self.list_reads())
@@ -127,6 +150,10 @@ class TableLoads:
                 continue
             load.reads[part] = asyncio.create_task(self._read_part(table, load, part))
             free = free - 1
+
+    def _has_reached(self, table: str, log: Any, end: Any) -> bool:
+        """Check whether the log has the changes that a page read at `end` has. One from the snapshot has none."""
+        return table in self._source.snapshot_tables or self._source.has_reached(log, end)
 
     def _list_due_reads(self) -> Iterator[tuple[TableLoad, int | None, str]]:
         for table, load in self.by_table.items():
@@ -159,6 +186,6 @@ class TableLoads:
                     end = await self._source.find_log_end()
                     for load in lacking:
                         load.horizon = end
-                if all(self._source.has_reached(log, load.horizon) for load in group.values()):
+                if all(self._has_reached(table, log, load.horizon) for table, load in group.items()):
                     finished += group
         return finished

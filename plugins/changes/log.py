@@ -131,6 +131,8 @@ class LogSource(Source[OptionsT], FollowsLog, StopsTables):
     stream_filters: ClassVar[tuple[str, ...]] = ("tables", "exclude")
     whole_table: Any = (None, None)
     """The range for `read_page` that covers every key."""
+    snapshot_tables: frozenset[str] = frozenset()
+    """The tables that `read_page` reads as they were where `open_log` has begun. Tables are only ever removed."""
 
     async def acknowledge(self, position: Any) -> None:
         await self.confirm_position(position["log"])

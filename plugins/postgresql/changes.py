@@ -24,6 +24,7 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import secrets
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, cast
@@ -73,7 +74,7 @@ from plugins.postgresql.dialect import DIALECT, Postgresql
 from plugins.postgresql.forms import NumberedForm, compare_forms, find_present_names, holds_values
 from plugins.postgresql.pgoutput import START, EarlierRowDecoder, LogRelation, RowDecoder
 from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_lsn
-from plugins.postgresql.slot import ReplicationSlot
+from plugins.postgresql.slot import ReplicationSlot, count_free_slots
 from plugins.postgresql.standby import (
     LOG_END,
     SERVER_START,
@@ -167,6 +168,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._slot = self._name_slot("")
         self._tables: dict[int, CatalogTable] = {}
         """The selected tables by their ids, as the catalogue had them last."""
+        self._published: dict[str, CatalogTable] = {}
+        """The tables as they were just before the slot exported its snapshot, until the first look at the catalogue."""
         self._dropped: dict[tuple[int, str], list[str]] = {}
         """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
         self._described: list[int] = []
@@ -309,7 +312,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             origin = {"slot": slot.name, "system": system, "timeline": timeline, "standby": is_standby}
             if position is None:
                 risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
-                position = ChangePosition(log=await self._create_slot(db, stream), origin=origin, warnings=risks)
+                needs_snapshot = context.changes.publishes and self.options.initial_snapshot
+                start = await self._begin_log(db, stream, names if needs_snapshot else [])
+                position = ChangePosition(log=start, origin=origin, warnings=risks)
             elif gap := await self._find_gap(db, position, origin, parse_lsn(end), exact=context.changes.exact_resume):
                 raise self._explain_gap(f"{db.label}: {gap}")
             position.origin.update(origin)
@@ -329,24 +334,41 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     def _explain_gap(self, gap: str) -> Permanent:
         return build_gap_error(gap, self.context.refresh)
 
-    async def _create_slot(self, db: Database, stream: ReplicationStream) -> int:
+    async def _begin_log(self, db: Database, stream: ReplicationStream, names: Sequence[str]) -> int:
         """Create the publication, which must be older than the slot, and the slot. Returns the position to start at.
 
         A slot of an earlier attempt or generation is used again, so that a node that was frozen cannot drop it.
+        `names`: the tables to load from the snapshot of that position. Only a new slot exports one.
         """
         if not await self._slot.has_publication(db):
             await self._slot.create_publication(db)
         else:
             await self._slot.renew_options(db)  # the server may have been upgraded
-        if (confirmed := await self._slot.take_over(db)) is not None:
+        if names:  # the log must have all their changes after the snapshot
+            await self._slot.update_publication(db, await self._read_tables(db, names))
+            self._published = {table.name: table for table in await self._read_tables(db, names)}
+        if (confirmed := await self._slot.take_over(db)) is None:
+            return await self._create_slot(db, stream, self._slot, is_temporary=self.options.temporary_slot)
+        if not (names and await count_free_slots(db)):
             return max(confirmed, await self.find_log_end())
-        command = await self._slot.format_creation(db, is_temporary=self.options.temporary_slot)
+        exporter = self._name_slot("", f"collect_snapshot_{secrets.token_hex(8)}")
+        start = await self._create_slot(db, stream, exporter, is_temporary=True)
+        await stream.run_command(f"DROP_REPLICATION_SLOT {exporter.name}")
+        return start
+
+    async def _create_slot(
+        self, db: Database, stream: ReplicationStream, slot: ReplicationSlot, *, is_temporary: bool
+    ) -> int:
+        command = await slot.format_creation(db, is_temporary=is_temporary, exports=bool(self._published))
         creation = asyncio.create_task(stream.run_command(command))
         try:
             await self._wait_for_primary_snapshot(db, creation)
-            return parse_lsn((await creation)[1])
+            _, start, exported, _ = await creation
         finally:
             await cancel_and_wait(creation)
+        if exported:  # it ends with the next command of the stream
+            await self.hold_snapshot(exported, self._published)
+        return parse_lsn(start)
 
     async def _wait_for_primary_snapshot(self, db: Database, creation: asyncio.Task[Any]) -> None:
         """A standby completes a slot when the primary logs its open transactions, which an idle one never does."""
@@ -743,6 +765,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         fetched = self._origin.pop("fetched", {})
         if fetched := {name: lsn for name, lsn in fetched.items() if lsn > self._lsn}:
             self._origin["fetched"] = fetched
+        self.snapshot_tables -= {table.name for table in tables if self._published.pop(table.name, table) != table}
         before = self._tables
         self._tables = {table.oid: table for table in tables}
         followed = {*infos, *(info.alter.table for info in infos.values() if info.alter)}
@@ -872,6 +895,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     async def prepare_load(self, table: str) -> list[Any]:
         """A transaction that changed the table before it was published may still be open."""
+        if table in self.snapshot_tables:  # the slot has waited for these
+            return await super().prepare_load(table)
         self._loaded.pop(table, None)
         oids = [
             part.oid for followed in self._tables.values() if followed.name == table for part in followed.partitions

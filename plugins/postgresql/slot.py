@@ -164,11 +164,13 @@ class ReplicationSlot:
                 note = f"COMMENT ON PUBLICATION {db.quote_name(self.publication)} IS '{int(changed_by)}'"
                 await self._try_alter(db, f"SET ({_format_options(await _read_version(db))}); {note}")
 
-    async def format_creation(self, db: Database, *, is_temporary: bool) -> str:
+    async def format_creation(self, db: Database, *, is_temporary: bool, exports: bool) -> str:
         """Return the replication command that creates the slot. Standbys can synchronise it if that is possible."""
         if await _read_version(db) >= FAILOVER_VERSION and not (is_temporary or await db.is_standby()):
-            return f"CREATE_REPLICATION_SLOT {self.name} LOGICAL pgoutput (SNAPSHOT 'nothing', FAILOVER)"
-        return f"CREATE_REPLICATION_SLOT {self.name}{' TEMPORARY' * is_temporary} LOGICAL pgoutput NOEXPORT_SNAPSHOT"
+            options = f"(SNAPSHOT '{'export' if exports else 'nothing'}', FAILOVER)"
+        else:
+            options = "EXPORT_SNAPSHOT" if exports else "NOEXPORT_SNAPSHOT"
+        return f"CREATE_REPLICATION_SLOT {self.name}{' TEMPORARY' * is_temporary} LOGICAL pgoutput {options}"
 
     async def take_over(self, db: Database) -> int | None:
         """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if
@@ -196,6 +198,13 @@ class ReplicationSlot:
             await db.execute(_DROP_SLOT, self.name)
         if self.owns_publication:
             await db.execute(f"DROP PUBLICATION IF EXISTS {db.quote_name(self.publication)}")
+
+
+async def count_free_slots(db: Database) -> int:
+    [[free]] = await db.fetch_rows(
+        "SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replication_slots"
+    )
+    return int(free)
 
 
 async def _read_version(db: Database) -> int:

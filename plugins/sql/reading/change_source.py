@@ -2,8 +2,10 @@
 
 import contextlib
 import itertools
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from typing import Annotated, Any, TypeVar
+
+from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
@@ -26,6 +28,7 @@ from plugins.capabilities import OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource
+from plugins.reading.snapshots import SnapshotLost
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey, match_keys
@@ -37,6 +40,7 @@ from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import has_irregular_key, plan_shards
+from plugins.sql.reading.snapshot import Holder
 from plugins.sql.state_place import locate_state
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS
@@ -91,6 +95,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         """Table -> its description for the current load."""
         self._snapshots: dict[str, AsyncGenerator[TablePage, None]] = {}
         """A table without a key -> its remaining pages."""
+        self._holder: Holder | None = None
         self._task = ""
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -117,6 +122,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         return await connect_database(self.context, pooled=False)
 
     async def shutdown(self) -> None:
+        if self._holder is not None:
+            await self._holder.close()
         while self._snapshots:
             await self._snapshots.popitem()[1].aclose()
         while self._idle:
@@ -215,7 +222,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
                 if not described.keyless:
                     rows = KeysetScan(db, described, described.order)
                     size = context.batch_bytes * context.accepts_columns
-                    page, following = await rows.read_page(part[0], part[1], context.batch_records, size)
+                    async with self._join_snapshot(db, table, described):
+                        page, following = await rows.read_page(part[0], part[1], context.batch_records, size)
                     rest = None if following is None else [following, part[1]]
                     return self._convert_page(described, rows, page, context)._replace(rest=rest)
             self._snapshots[table] = self._read_snapshot(table, described, context)
@@ -245,13 +253,44 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
     async def _read_snapshot(
         self, table: str, described: Relation, context: CollectContext
     ) -> AsyncGenerator[TablePage, None]:
-        async with self.borrow_connection() as db, db.transaction(read_only=True, snapshot=db.exports_snapshots):
-            await self.begin_snapshot(db, table)
+        async with (
+            self.borrow_connection() as db,
+            self._join_snapshot(db, table, described),
+            db.transaction(read_only=True, snapshot=db.exports_snapshots),
+        ):
+            if table not in self.snapshot_tables:
+                await self.begin_snapshot(db, table)
             rows = SnapshotScan(db, described, described.order)
             async with contextlib.aclosing(rows.read_slices(None, None, context.batch_records)) as slices:
                 async for page, following in slices:
                     yield self._convert_page(described, rows, page, context)._replace(rest=following)
         yield self._convert_page(described, rows, RowPage([]), context)
+
+    async def hold_snapshot(self, exported: str, tables: Iterable[str]) -> None:
+        """Keep a snapshot that the server has exported, until these tables are loaded from it."""
+
+        async def is_needed() -> bool:
+            return bool(self.snapshot_tables)
+
+        self.snapshot_tables = frozenset(tables)
+        try:
+            self._holder = await Holder.open(replace(self.context, is_run_reading=is_needed), exported=exported)
+        except SnapshotLost as lost:
+            self.snapshot_tables = frozenset()
+            self.context.log("the load has no snapshot", reason=str(lost))
+
+    @contextlib.asynccontextmanager
+    async def _join_snapshot(self, db: Database, table: str, described: Relation) -> AsyncIterator[None]:
+        """Run the block in the snapshot that is held for a table. If that is lost, it reads the present rows."""
+        async with contextlib.AsyncExitStack() as stack:
+            if self._holder is not None and table in self.snapshot_tables:
+                try:
+                    snapshot = await db.reader.join_snapshot(self._holder.id, described.source)
+                    await stack.enter_async_context(snapshot.guard_page())
+                except SnapshotLost as lost:
+                    self.snapshot_tables -= {table}
+                    self.context.log("a load continues without its snapshot", table=table, reason=str(lost))
+            yield
 
     async def begin_snapshot(self, db: Any, table: str) -> None:  # noqa: ARG002 -- for others
         """Give the open transaction one snapshot, and leave the changes that it contains out of the log
