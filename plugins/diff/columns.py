@@ -34,7 +34,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
-from plugins.diff.results import STORED_AS_NULL
+from plugins.diff.results import Substitute
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -69,7 +69,7 @@ class FieldComparer:
     name: str
     type: Type
     copy: StoredCopy
-    substitutes: Counter[str]
+    substitutes: Counter[Substitute]
     null_texts: tuple[str, ...] = ()
     is_padded: bool = False
     is_spelled: bool = False
@@ -162,7 +162,8 @@ class FieldComparer:
                 value = convert_value(value, types.DECIMAL)
         is_zero_date = self.type.kind != "text" and isinstance(value, str) and ZERO_DATE.fullmatch(value)
         if is_source and self._substitute_null(self.type, value) is None:
-            self.substitutes[f"{self.name}: {STORED_AS_NULL}"] += 1
+            message = "a value that the sink does not have was stored as null"
+            self.substitutes[Substitute("null", self.name, message)] += 1
             return None, None
         if is_zero_date:
             value = re.sub(r"(T00:00:00)?(\.0*)?Z?$", "", value.replace(" ", "T"))
@@ -183,7 +184,8 @@ class FieldComparer:
         rest = pc.subtract(ticks, pc.multiply(pc.divide(ticks, step), step))
         rest = pc.if_else(pc.equal(pc.abs(ticks), 2**63 - 1), 0, pc.if_else(pc.less(rest, 0), pc.add(rest, step), rest))
         if count := pc.not_equal(rest, 0).true_count:
-            self.substitutes[f"{self.name}: a time was cut to the unit {self.copy.time_unit}"] += count
+            message = f"a time was cut to the unit {self.copy.time_unit}"
+            self.substitutes[Substitute("cut-time", self.name, message)] += count
         return pc.subtract(ticks, rest).view(instants.type)
 
     # ---- values that are held as text

@@ -24,7 +24,7 @@ from collect_node.plugin.copies import ALL_ROWS, RowSelection, StoredCopy
 from collect_node.plugin.exact_json import from_json
 from plugins.diff.columns import spell_json
 from plugins.diff.layout import OTHER_FIELDS, RowLayout
-from plugins.diff.results import ComparisonResult, DifferenceKind, RowDifference
+from plugins.diff.results import ComparisonResult, DifferenceKind, RowDifference, Substitute
 from plugins.diff.spill import PARTITIONS, Spill
 
 WINDOW_ROWS = 10_000
@@ -261,7 +261,8 @@ class _Comparison:
             stored = _remove_rows(stored, equal)
             seen = {*seen, *equal}
         if is_keyed and copy.merges_keys and (merged := len(source) - (not seen)) > 0:
-            self._layout.substitutes["a row was replaced by another one with the same key"] += merged
+            message = "a row was replaced by another one with the same key"
+            self._layout.substitutes[Substitute("merged-row", "", message)] += merged
             source = source[merged:]
         is_in_source = bool(seen or source)
         for given, kept in itertools.zip_longest(source, reversed(stored)):

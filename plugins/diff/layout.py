@@ -18,6 +18,7 @@ from collect_node.plugin.copies import RowSelection, StoredCopy
 from collect_node.plugin.evolution import holds_plain_text
 from collect_node.plugin.tables import DELETED_AT
 from plugins.diff.columns import ColumnPair, FieldComparer
+from plugins.diff.results import Substitute
 
 OTHER_FIELDS = ""
 """Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""
@@ -35,7 +36,7 @@ class RowLayout:
         self._copy = copy
         self._fold = str.lower if copy.ignores_case else str
         self._is_dynamic = not copy.has_columns and copy.null_text is None
-        self.substitutes = Counter[str]()
+        self.substitutes = Counter[Substitute]()
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
         self._ignored = {*map(self._fold, ignored)} | (

@@ -6,7 +6,16 @@ import msgspec
 
 DifferenceKind = Literal["missing", "extra", "changed", "duplicate"]
 
-STORED_AS_NULL = "a value that the sink does not have was stored as null"
+
+class Substitute(msgspec.Struct, frozen=True):
+    """A documented way in which a sink stores something else than the source has. `column`: "" for whole rows."""
+
+    kind: Literal["null", "cut-time", "merged-row"]
+    column: str
+    message: str
+
+    def __str__(self) -> str:
+        return f"{self.column}: {self.message}" if self.column else self.message
 
 
 class RowDifference(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -44,8 +53,8 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
         foreign_columns: The columns that only the copy has. They were not compared.
         duplicate_key_columns: A JSON object in these columns repeats a key, and the copy shows only its last value.
             So `is_equal` says nothing about the earlier values.
-        substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
-            source it applies to. The copy must have the substitute, which is then not a difference.
+        substitutes: How many values of the source each applies to. The copy must have the substitute, which is then
+            not a difference.
 
     """
 
@@ -60,7 +69,7 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
     missing_columns: list[str] = []
     foreign_columns: list[str] = []
     duplicate_key_columns: list[str] = []
-    substitutes: dict[str, int] = {}
+    substitutes: dict[Substitute, int] = {}
 
     @property
     def is_equal(self) -> bool:

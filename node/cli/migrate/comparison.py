@@ -17,7 +17,7 @@ from node.execution.jobs.diff_recheck import MAX_SOUGHT_KEYS
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from plugins.diff.comparison import compare_batches
-from plugins.diff.results import STORED_AS_NULL, ComparisonResult, RowDifference
+from plugins.diff.results import ComparisonResult, RowDifference
 from plugins.structure.plan import Finding, TablePair
 from plugins.structure.value_changes import ValueChange, choose_value_change
 
@@ -99,10 +99,9 @@ class TableComparer:
         count, reason = rows.rejected
         if count:
             raise Permanent(f"table {name}: {format_count(count, 'row')} cannot be read: {reason}", code="value")
-        for text in result.substitutes:
-            column, _, change = text.rpartition(": ")
-            kind = "zero-date" if change == STORED_AS_NULL and rows.copy.nulled_values == ("zero date",) else "value"
-            self._add_caveat(kind, f"{name}.{column}".removesuffix("."), change)
+        for substitute in result.substitutes:
+            kind = "zero-date" if substitute.kind == "null" and rows.copy.nulled_values == ("zero date",) else "value"
+            self._add_caveat(kind, f"{name}.{substitute.column}".removesuffix("."), substitute.message)
         if result.differences and rows.key:
             fields = (await rows.source.describe_stream(name)).schema.index_fields()
             result.differences = [replace(row, key=_spell_source_key(row.key, fields)) for row in result.differences]

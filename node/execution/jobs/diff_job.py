@@ -218,7 +218,7 @@ class DiffJob:
         )
         _add_counts(result, unlisted)
         _add_uncounted_rows(result, first, unsettled, size)
-        result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
+        result.notes += [f"{substitute}; that is not counted as a difference" for substitute in first.substitutes]
         if first.duplicate_key_columns:
             columns = ", ".join(name or "a field" for name in first.duplicate_key_columns)
             result.error = (
