@@ -46,10 +46,10 @@ def workshop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     return Workshop(request, tmp_path_factory.mktemp("moves"))
 
 
-def create_owned_database(server: str) -> str:
+def create_owned_database(server: str, options: str = "") -> str:
     name = f"d{uuid.uuid4().hex[:8]}"
     oracle.run_statement(server, f"CREATE ROLE {name} LOGIN")
-    oracle.run_statement(server, f"CREATE DATABASE {name} OWNER {name}")
+    oracle.run_statement(server, f"CREATE DATABASE {name} OWNER {name} {options}")
     return str(URL(server).with_user(name) / name)
 
 
@@ -78,7 +78,7 @@ def start_migration(home: Path, *arguments: str) -> Iterator[tuple[subprocess.Po
 def migrate(home: Path, *arguments: str, is_safe: bool = True) -> str:
     with start_migration(home, *arguments) as (process, log):
         assert (process.wait() == 0) == is_safe
-    assert ("Safe to switch" in log.read_text()) == is_safe
+    assert ("and found no difference" in log.read_text()) == is_safe
     return log.read_text()
 
 
@@ -176,7 +176,7 @@ def test_a_schema_is_translated(
     sink = create_owned_database(postgresql)
     plan = migrate(tmp_path, source, sink, is_safe=False)
     assert [loss for loss in losses if loss.removesuffix("*") not in plan] == []
-    migrate(tmp_path, source, sink, *(f"--accept={loss}" for loss in losses))
+    assert "Safe to switch" not in migrate(tmp_path, source, sink, *(f"--accept={loss}" for loss in losses))
     check_rows(source, sink)
     if source.startswith("mysql"):
         indexes = (

@@ -40,6 +40,16 @@ def install_application(name: str, *requirements: str) -> Path:
     return folder / "bin"
 
 
+def install_conda_package(name: str, version: str) -> Path:
+    """Return the folder `bin` of a package of conda-forge, without its dependencies."""
+    folder = CACHE / name
+    if not (folder / "ready").exists():
+        options = ("--yes", "--quiet", "--no-deps", "--channel", "conda-forge", "--prefix", folder)
+        run_program(find_program("micromamba"), "create", *options, f"{name}={version}")
+        (folder / "ready").touch()
+    return folder / "bin"
+
+
 def fetch_jars(folder: Path, artifact: str) -> Path:
     """Put `GROUP:NAME:VERSION` and its dependencies into a folder, unless that exists."""
     if not folder.exists():
