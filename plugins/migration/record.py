@@ -21,7 +21,7 @@ _MYSQL_LOCK = "concat('collect-migrate-', md5(database()))"
 
 MigrationStep = Literal["prepare", "load", "index", "compare", "clean up", "giving up"]
 """The next step. "compare" includes the cut-over. From "clean up" on, the application may be writing to the sink."""
-Verdict = Literal["safe to switch", "not safe to switch", "ready", "not ready", "given up", "failed"]
+Verdict = Literal["safe to switch", "rows equal", "not safe to switch", "ready", "not ready", "given up", "failed"]
 
 
 class ComparedTable(msgspec.Struct):
@@ -35,6 +35,7 @@ class MigrationReport(msgspec.Struct, kw_only=True):
     """The result of `collect migrate`, which `--output json` prints.
 
     - `verdict`: "ready" and "not ready" describe a plan that was not carried out. With "failed", see `error`.
+      "rows equal" replaces "safe to switch" after a translation, since the application may expect another structure.
     - `problems`: what stands against the switch, or against the plan. `accepted`: the losses that the user has named.
     - `as_of`: the time of the last check for writes to the source.
     - `followed`: that check has used the source's log. Otherwise it has compared checksums of the tables.
@@ -54,6 +55,11 @@ class MigrationReport(msgspec.Struct, kw_only=True):
     pause_seconds: float | None = None
     omitted_objects_file: str | None = None
     error: str | None = None
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the migration is complete, and nothing is known that stands against the switch."""
+        return self.verdict in ("safe to switch", "rows equal")
 
     def list_findings(self, record: "MigrationRecord") -> None:
         """Take the route, the notes and the accepted losses from a record."""
@@ -133,6 +139,11 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         """List the obstacles, and the losses that the user has not accepted."""
         findings = [*self.plan.findings, *self.caveats]
         return msgspec.structs.replace(self.plan, findings=findings).list_open_findings(self.accept)
+
+    @property
+    def best_verdict(self) -> Verdict:
+        """The verdict if no problem is found."""
+        return "rows equal" if self.plan.route == "translated" else "safe to switch"
 
     @property
     def slot(self) -> str:

@@ -13,6 +13,8 @@
     rehearsal        tries the statements in PostgreSQL, and rolls them back
 
     prepared         the route for a sink that has the application's tables
+    sink_rows        finds the rows that only such a sink has
+    sink_sequences   finds the sequences that only it has
     same_postgresql  the route from PostgreSQL to PostgreSQL; `pg_dump` runs that program
     pg_archive       reads the objects from its archive
     same_mysql       the route from MySQL to MySQL

@@ -1,5 +1,6 @@
 """What a migration will do to the structure of the sink, and what it has found. All of it can be stored as JSON."""
 
+import shlex
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Literal, get_args
@@ -22,6 +23,13 @@ Phase = Literal["tables", "indexes", "cutover", "validation", "finish"]
 PHASES: tuple[Phase, ...] = get_args(Phase)
 LEAVE_OUT = "leave the table out with --exclude"
 """The remedy that every finding about one table has."""
+SINK_SEQUENCE = "sink-sequence"
+"""The kind of the findings that `--advance-sequence` answers."""
+
+
+def format_exclusion(table: str) -> str:
+    """Return the option that leaves a table of the source out, for a shell."""
+    return f"--exclude {shlex.quote(table)}"
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -100,7 +108,8 @@ class SequencePair(msgspec.Struct, frozen=True, kw_only=True):
     """A counter of the sink, and the one in the source that it continues.
 
     Each side is a quoted `sequence`, or else the counter of a `table`: AUTO_INCREMENT, or SQLite's AUTOINCREMENT. The
-    source may have neither. With `sink_column`, the counter must also be past the values of that column.
+    source may have neither. With `sink_column`, the counter must also be past the values of that column. With
+    `passes_all_ids`, its column is unknown, and it must be past the ids of all loaded tables.
     """
 
     source_sequence: str = ""
@@ -108,6 +117,7 @@ class SequencePair(msgspec.Struct, frozen=True, kw_only=True):
     sink_sequence: str = ""
     sink_table: str = ""
     sink_column: str = ""
+    passes_all_ids: bool = False
 
 
 class StructurePlan(msgspec.Struct, kw_only=True):

@@ -12,11 +12,13 @@ from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import PLACEHOLDER, Database, TableSchema
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, choose_schema, quote_table
-from plugins.structure.plan import LEAVE_OUT, Finding, SequencePair, StructurePlan, TablePair
+from plugins.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion
 from plugins.structure.postgresql_rights import find_default_privileges
 from plugins.structure.row_checks import Reference, check_values, find_orphans
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
+from plugins.structure.sink_rows import find_sink_rows
+from plugins.structure.sink_sequences import plan_sink_sequences
 
 _SPELLINGS = {"boolean": "true", "datetime": "2024-03-31T02:30:00", "timestamp": "2024-03-31T02:30:00Z"}
 """The kinds that a copy writes as another text than the source does."""
@@ -44,7 +46,7 @@ async def plan_prepared(
         if name in partners:
             await _pair_table(source, sink, inventory, plan, (name, partners[name]), described[partners[name]])
         else:
-            remedy = f"create the table in the sink, or {LEAVE_OUT}"
+            remedy = f"create the table in the sink, or leave the table out with {format_exclusion(name)}"
             plan.findings.append(Finding("loss", "table", name, "the sink has no such table for its rows", remedy))
     loaded = {pair.sink for pair in plan.tables}
     for name in sink_tables:
@@ -60,6 +62,8 @@ async def plan_prepared(
             message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
             remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"
             plan.findings.append(Finding("obstacle", "owner", name, message, remedy))
+    for pair in plan.tables:
+        plan.findings += await find_sink_rows(source, sink, pair, described[pair.sink])
     await _pair_sequences(source, sink, plan)
     plan.findings += await _find_other_objects(source, sink)
     return plan
@@ -88,7 +92,7 @@ async def _pair_table(
             finding = Finding("note", "sink-column", f"{sink_name}.{column}", "the source has no such column")
             if column in required and has_rows:
                 message = f"{finding.message}, and it needs a value"
-                remedy = f"give it a default, or {LEAVE_OUT}"
+                remedy = f"give it a default, or leave the table out with {format_exclusion(name)}"
                 plan.findings.append(replace(finding, severity="obstacle", message=message, remedy=remedy))
             else:
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
@@ -179,6 +183,8 @@ async def _pair_named_sequences(source: Database, sink: Database, plan: Structur
             plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=others[partners[name]][0]))
         elif not is_used:
             plan.findings.append(Finding("note", "sequence", name, "the sink has no such sequence"))
+    unpaired = {name: quoted for name, (quoted, _) in others.items() if name not in partners.values()}
+    await plan_sink_sequences(sink, plan, unpaired)
 
 
 async def _list_sequences(db: Database) -> dict[str, tuple[str, bool]]:

@@ -3,14 +3,17 @@
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from collect_node.plugin.types import INTEGER_RANGES
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Database, Row
-from plugins.structure.inventory import quote_table
+from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import SequencePair, StructurePlan
 from plugins.structure.quoting import quote_text
 
 SELECTS_PER_STATEMENT = 100
+MAX_PLAIN_ID = 10**9 - 1
+"""A larger number is taken for a time since 1970, a size or a hash, unless its column is a key on its own."""
 
 
 class SequenceState(NamedTuple):
@@ -62,6 +65,7 @@ async def find_lagging_sequences(source: Database, sink: Database, plan: Structu
     with_column = [pair for pair in pairs if pair.sink_column and pair.sink_sequence]
     selects = [_select_extreme(sink, pair, sink_sequences[pair.sink_sequence]) for pair in with_column]
     extremes = dict(zip(with_column, await _fetch_each(sink, selects), strict=True))
+    highest_ids = await _read_highest_ids(sink, plan) if any(pair.passes_all_ids for pair in pairs) else []
     lagging = dict[str, LaggingSequence]()
     for pair in pairs:
         state = sink_sequences.get(pair.sink_sequence) or SequenceState(sink_counters.get(pair.sink_table, 1))
@@ -71,6 +75,9 @@ async def find_lagging_sequences(source: Database, sink: Database, plan: Structu
             candidates.append(source_sequences[pair.source_sequence].next_value)
         if pair in extremes and extremes[pair][0] is not None:
             candidates.append(int(extremes[pair][0]) + direction)
+        if pair.passes_all_ids:  # a whole increment, since an application may use the block below each value
+            values = (highest * direction + state.increment for highest in highest_ids)
+            candidates += [value for value in values if state.minimum <= value <= state.maximum]
         name = pair.sink_sequence or pair.sink_table
         candidates += [lagging[name].wanted] if name in lagging else []  # several columns may share a sequence
         wanted = max(candidates, key=direction.__mul__, default=state.next_value)
@@ -93,6 +100,25 @@ async def read_table_counters(db: Database) -> dict[str, int]:
     else:
         rows = ()
     return {table: int(value) for table, value in rows}
+
+
+async def _read_highest_ids(sink: Database, plan: StructurePlan) -> list[int]:
+    """Read the highest absolute value of each loaded column that may hold ids. Each table is read once."""
+    highest = []
+    tables = await sink.catalog.describe_tables(choose_schema(sink), [pair.sink for pair in plan.tables])
+    for name, table in tables.items():
+        keys = {index.columns for index in table.indexes if index.unique}
+        selects = []
+        for column in table.columns.values():
+            kind = column.value_type.kind
+            if kind in INTEGER_RANGES or (kind == "decimal" and not column.value_type.scale):
+                limit = 2**63 - 1 if (column.name,) in keys else MAX_PLAIN_ID
+                is_id = f"{column.quoted} BETWEEN -{limit} AND {limit}"
+                selects.append(f"max(CASE WHEN {is_id} THEN abs(CAST({column.quoted} AS DECIMAL(20))) END)")
+        if selects:
+            [row] = await sink.fetch_rows(f"SELECT {', '.join(selects)} FROM {quote_table(sink, name)}")  # noqa: S608
+            highest += [int(value) for value in row if value is not None]
+    return highest
 
 
 def _select_extreme(sink: Database, pair: SequencePair, state: SequenceState) -> str:

@@ -68,7 +68,7 @@ def start_migration(*arguments: str) -> Iterator[subprocess.Popen[str]]:
 def read_report(process: subprocess.Popen[str]) -> MigrationReport:
     assert process.stdout is not None
     report = msgspec.json.decode(process.stdout.read(), type=MigrationReport)
-    assert report.verdict == "safe to switch", report
+    assert report.has_passed, report
     return report
 
 

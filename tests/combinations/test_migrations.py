@@ -81,7 +81,9 @@ def test_a_migration_equals_the_model(
         model.row_factory = sqlite3.Row
         model.execute(f"CREATE TABLE {TABLE} ({', '.join(COLUMNS)})")
         change_source(source, model, *generate_changes(chance, serials))
-        with start_migration(address, sink, "--yes", *["--follow"] * follows) as migration:
+        with start_migration(
+            address, sink, "--yes", f"--accept=sink-rows:{TABLE}", *["--follow"] * follows
+        ) as migration:
             if follows:
                 migration.wait_until_ready()
                 truncation = [f"TRUNCATE TABLE {TABLE}"] * (event == "truncate")
@@ -93,7 +95,8 @@ def test_a_migration_equals_the_model(
                 return
             if follows:
                 run_migration(address, sink, "--cut-over")
-            assert "Safe to switch" in migration.wait_for_end(0)
+            is_translated = table != "user-table" and not address.startswith("postgresql")
+            assert ("The rows are equal" if is_translated else "Safe to switch") in migration.wait_for_end(0)
         expected = count_rows(map(dict, model.execute(f"SELECT * FROM {TABLE}")))
     [rows] = run_psql(sink, f"SELECT jsonb_agg({TABLE}) FROM {TABLE}")
     assert count_rows(json.loads(rows)) == expected

@@ -725,6 +725,8 @@ class Copier:
                 retried = reader.live_run.find_retried_shard() if reader.live_run else None
                 fatal = None if task.state in TERMINAL else self._find_fatal_error(task, errors)
                 bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
+                if self._options.on_progress:
+                    self._options.on_progress(bars.describe_totals(task))
                 if task.state in TERMINAL and _have_steps_failed(reader):
                     return task, STEP_FAILED
                 if task.state in TERMINAL:

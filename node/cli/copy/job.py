@@ -67,6 +67,7 @@ class CopyOptions:
 
     Its second argument says that only a write mode is missing.
     `streams`: the only tables of a change stream to which `full_refresh` applies.
+    `on_progress` gets the numbers of finished tables and of rows as a text, several times a second.
     """
 
     confirm: Callable[[Sequence[Loss], bool], None] | None
@@ -76,6 +77,7 @@ class CopyOptions:
     is_quiet: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()
+    on_progress: Callable[[str], None] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -78,16 +78,26 @@ class ProgressBars:
                 bar, total=total, completed=share or 0, rows=rows, rate=rate, note=note, visible=is_visible
             )
         if len(self._streams) > 1 and self._groups is not None:
-            is_planned = any(status.state in ("pending", "running") for status in task.streams)
-            is_planned |= task.run.state in TERMINAL
-            ended = sum(status.state in TERMINAL for status in task.streams)
-            tables, rows = (ended, task.run.records.read) if is_planned else (self._groups.tables, self._groups.rows)
+            tables, rows = self._count_totals(task)
             label = f"{tables:,} of {len(self._streams):,} tables"
             rate = self._format_rate(self._total_bar, rows)
             self._progress.update(
                 self._total_bar, description=label, completed=tables, rows=rows, rate=rate, visible=True
             )
         self._progress.refresh()
+
+    def describe_totals(self, task: Task) -> str:
+        tables, rows = self._count_totals(task)
+        return f"{tables:,} of {format_count(len(self._streams), 'table')}, {format_count(rows, 'row')}"
+
+    def _count_totals(self, task: Task) -> tuple[int, int]:
+        """Count the finished tables, and the rows that were read. The planning job copies small tables itself."""
+        if task.run is None:
+            return 0, 0
+        is_planned = any(status.state in ("pending", "running") for status in task.streams)
+        if is_planned or task.run.state in TERMINAL or self._groups is None:
+            return sum(status.state in TERMINAL for status in task.streams), task.run.records.read
+        return self._groups.tables, self._groups.rows
 
     def _format_rate(self, bar: int, rows: int) -> str:
         """Return the mean rate of a bar; "" until its rows have grown."""

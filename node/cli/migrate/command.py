@@ -20,6 +20,9 @@ def migrate_database(
     cut_over: Annotated[Flag, Parameter(help="The application has stopped: finish, and give the verdict.")] = False,
     exclude: Annotated[RepeatedOption, Parameter(help="A table to leave out. Repeat it, or use wildcards.")] = (),
     accept: Annotated[RepeatedOption, Parameter(help="Accept a loss that the plan names, such as view:totals.")] = (),
+    advance_sequence: Annotated[
+        RepeatedOption, Parameter(help="Set a sequence that only the sink has past all loaded ids. Wildcards work.")
+    ] = (),
     dry_run: Annotated[Flag, Parameter(help="Show the plan, and change nothing.")] = False,
     script: Annotated[Path | None, Parameter(help="With --dry-run: write the statements to this file.")] = None,
     give_up: Annotated[Flag, Parameter(help="End an unfinished migration, and remove what it has created.")] = False,
@@ -36,8 +39,8 @@ def migrate_database(
     It moves PostgreSQL, MySQL, MariaDB and SQLite to PostgreSQL, and MySQL to MySQL, and needs no node. Without
     --follow, stop the application first. If a migration is interrupted, the same command continues it.
 
-    Exit codes: 0 safe to switch, 1 not safe, or the plan has open problems. --yes lets it replace the rows that the
-    sink has, but accepts no loss. For example:
+    Exit codes: 0 the rows are equal and the structure is in force, 1 not safe to switch, or the plan has open
+    problems. --yes lets it replace the rows that the sink has, but accepts no loss. For example:
 
         collect migrate mysql://me@old/shop postgresql://me@new/shop --dry-run
         collect migrate mysql://me@old/shop postgresql://me@new/shop --follow
@@ -55,6 +58,6 @@ def migrate_database(
 
     arguments = MigrationArguments(
         source=source, sink=sink, follow=follow, cut_over=cut_over, exclude=exclude, accept=accept, dry_run=dry_run,
-        script=script, give_up=give_up, publication=publication, yes=yes,
+        script=script, give_up=give_up, publication=publication, yes=yes, advance_sequence=advance_sequence,
     )  # fmt: skip
     return run_migration(arguments, output)

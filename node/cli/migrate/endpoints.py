@@ -43,6 +43,7 @@ class MigrationArguments:
     cut_over: bool = False
     exclude: tuple[str, ...] = ()
     accept: tuple[str, ...] = ()
+    advance_sequence: tuple[str, ...] = ()
     dry_run: bool = False
     script: Path | None = None
     give_up: bool = False

@@ -11,7 +11,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import msgspec
@@ -63,9 +63,9 @@ class CopyEngine:
         """Forget the copy with this name, or all."""
         shutil.rmtree(self._folder / name, ignore_errors=True)
 
-    async def copy_tables(self, job: CopyJob, name: str) -> None:
+    async def copy_tables(self, job: CopyJob, name: str, on_progress: Callable[[str], None]) -> None:
         """Run a copy to its end. Raises CommandError unless it has stored every row."""
-        copier = self._create_copier(Copier, job, name)
+        copier = self._create_copier(Copier, job, name, on_progress)
         if failure := await _run_copy(copier):
             raise failure
 
@@ -82,7 +82,9 @@ class CopyEngine:
             running.cancel()
             await asyncio.wait([running])
 
-    def _create_copier(self, kind: type[Copier], job: CopyJob, name: str) -> Copier:
+    def _create_copier(
+        self, kind: type[Copier], job: CopyJob, name: str, on_progress: Callable[[str], None] | None = None
+    ) -> Copier:
         """The copy continues the earlier one with the same `name`. The user has agreed to what it replaces."""
         folder = self._folder / name / "collect" / "copies" / job.folder.name  # where version 3.0.0 has it
         job = dataclasses.replace(job, folder=folder, letters_file=folder / job.letters_file.name, is_embedded=True)
@@ -92,6 +94,7 @@ class CopyEngine:
             reload=False,
             accept_new=True,
             shows_progress=sys.stderr.isatty() and kind is Copier,
+            on_progress=on_progress,
         )
         return kind(job, self._registry.select_loaded(), options, CopyResult(state="failed"))
 

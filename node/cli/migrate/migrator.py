@@ -1,7 +1,8 @@
 """Carries out the steps of a migration. The record in the sink names the next one, and each can be repeated.
 
 Invariant: "safe to switch" is stored in the record before it is said. From then on the application may write to the
-sink, so no later call loads anything. It only checks that the source has not changed since.
+sink, so no later call loads anything. It only checks that the source has not changed since. The verdict
+"rows equal" counts as the same.
 
 What was compared is not stored, because nobody watches the databases between two calls. A call that continues the
 migration takes the foreign keys and triggers out of force again, and compares all rows.
@@ -134,7 +135,8 @@ class Migrator:
         self._display.begin_step(f"Loading {format_count(len(followed) + len(record.unloaded), 'table')}")
         if record.unloaded:
             arguments = self._endpoints.format_copy(record, record.unloaded, record.upserted)
-            await self._engine.copy_tables(self._endpoints.build_job(arguments), f"load-{record.loads}")
+            job = self._endpoints.build_job(arguments)
+            await self._engine.copy_tables(job, f"load-{record.loads}", self._display.log_status)
             record.unloaded = []
             record.upserted = []
             await self._records.write_record(record)
@@ -225,7 +227,7 @@ class Migrator:
         if outdated := outdated | await self._source_checksums.take_changed_tables():
             self._engine.remove_state("cutover")
             job = self._endpoints.build_job(self._endpoints.format_copy(record, outdated))
-            await self._engine.copy_tables(job, "cutover")
+            await self._engine.copy_tables(job, "cutover", self._display.log_status)
         for name in outdated | await self._take_sink_writes():
             changes.add_table(name)
         return await compare_changes(comparer, changes)
@@ -359,7 +361,7 @@ class Migrator:
             record.checksums = self._source_checksums.checksums
             record.position = self._watch.export_position(record.slot) if self._watch else None
         report.list_findings(record)
-        record.report = replace(report, verdict="not safe to switch" if problems else "safe to switch")
+        record.report = replace(report, verdict="not safe to switch" if problems else record.best_verdict)
         await self._records.write_record(record)
         report.verdict = record.report.verdict
 

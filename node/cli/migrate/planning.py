@@ -23,6 +23,7 @@ from plugins.sql.writing.writer import is_column_name
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
 from plugins.structure.planning import plan_structure
+from plugins.structure.sink_sequences import advance_sink_sequences
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MIN_UPSERTED_ROWS = 20_000
@@ -50,6 +51,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         definitions=definitions,
         existing=await list_drop_statements(sink),
     )
+    advance_sink_sequences(sink, record.plan, arguments.advance_sequence)
     record.plan.findings += await _find_columnless_rows(source, record.plan.tables)
     record.plan.tables = [table for table in record.plan.tables if table.columns]
     if record.follow:

@@ -15,21 +15,28 @@ from node.cli.copy.files import shorten_paths
 from node.cli.failures import sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from plugins.migration.record import MigrationRecord, MigrationReport
-from plugins.structure.plan import Finding
+from plugins.structure.plan import SINK_SEQUENCE, Finding
 
+FIRST_STATUS_SECONDS = 2.0
+"""When a log gets the first status of a step. Each wait is twice the last, up to `STATUS_SECONDS`."""
+_OWN_SCHEMA = (
+    "If the application can create its own schema in PostgreSQL, migrate into that instead: "
+    "it may expect other types and tables there."
+)
 _ROUTES = {
     "prepared": "The sink has the application's tables. They stay as they are, and only get the rows.",
     "same engine": "The sink gets the structure that the source has.",
-    "translated": "The structure is translated. The application's own SQL may need changes.",
+    "translated": f"The structure is translated. The application's own SQL may need changes. {_OWN_SCHEMA}",
 }
 
 
 class StepDisplay:
-    """A line for each step. A terminal also gets a status that is kept up to date, and a log gets it once a minute."""
+    """A line for each step. A terminal also gets a status that is kept up to date, and a log gets it now and then."""
 
     def __init__(self) -> None:
         self._step = ""
         self._rows = 0
+        self._wait_seconds = FIRST_STATUS_SECONDS
         self._shown_at = time.monotonic()
 
     def __enter__(self) -> Self:
@@ -40,6 +47,7 @@ class StepDisplay:
 
     def begin_step(self, text: str) -> None:
         self._step = text
+        self._wait_seconds = FIRST_STATUS_SECONDS
         self._shown_at = time.monotonic()
         print_event(text)
 
@@ -47,6 +55,7 @@ class StepDisplay:
         how = "press Enter, or run" if has_keyboard() else "run"
         print_event(f"Ready to cut over. Stop the application, then {how} the same command with --cut-over.")
         self._step = "Following"
+        self._wait_seconds = STATUS_SECONDS
         self._rows = -1
 
     def count_rows(self, count: int) -> None:
@@ -57,7 +66,12 @@ class StepDisplay:
 
     def show_status(self, text: str) -> None:
         self._overwrite_line(f"{self._step}: {text}")
-        if not sys.stderr.isatty() and time.monotonic() - self._shown_at >= STATUS_SECONDS:
+        self.log_status(text)
+
+    def log_status(self, text: str) -> None:
+        """Print the status if there is no terminal, and a line is due."""
+        if not sys.stderr.isatty() and time.monotonic() - self._shown_at >= self._wait_seconds:
+            self._wait_seconds = min(2 * self._wait_seconds, STATUS_SECONDS)
             self._shown_at = time.monotonic()
             print_event(f"{self._step}: {text}")
 
@@ -112,22 +126,35 @@ def print_plan(record: MigrationRecord, report: MigrationReport, *, is_final: bo
     _print_lines(lines)
 
 
+def _describe_proof(report: MigrationReport) -> Iterator[str]:
+    verdict = "The rows are equal" if report.verdict == "rows equal" else "Safe to switch"
+    rows = format_count(sum(table.rows for table in report.tables), "row")
+    yield f"{verdict}. Compared {rows} in {format_count(len(report.tables), 'table')}, and found no difference."
+    exception = ", apart from any that you have accepted to lose" if report.accepted else ""
+    yield f"Sequences, constraints and triggers are in force{exception}."
+    if report.followed:
+        yield f"The source's log shows no write since the last comparison, up to {report.as_of}."
+    else:
+        yield f"This holds as of the comparison, at {report.as_of}; later writes to the source are not seen."
+
+
+def _describe_limits(report: MigrationReport) -> Iterator[str]:
+    """Say what the comparison has not proved."""
+    if losses := [*report.excluded, *(finding.name for finding in report.accepted)]:
+        yield f"Left out or changed, as you have accepted: {abbreviate_names(losses)}."
+    if advanced := [note.subject for note in report.notes if note.kind == SINK_SEQUENCE]:
+        yield f"Set past all loaded ids, without knowing their columns: {abbreviate_names(advanced)}."
+    if report.verdict == "rows equal":
+        yield "The structure was translated, so you must test the application before you switch."
+        yield _OWN_SCHEMA
+    elif losses or advanced:
+        yield "Test the parts of the application that use these."
+
+
 def print_verdict(report: MigrationReport) -> None:
     lines = _format_findings("Problems", report.problems)
-    if report.verdict == "safe to switch":
-        rows = format_count(sum(table.rows for table in report.tables), "row")
-        lines.append(
-            f"Safe to switch. Compared {rows} in {format_count(len(report.tables), 'table')}, and found no difference."
-        )
-        lines.append("Sequences, constraints and triggers are in force.")
-        if report.followed:
-            lines.append(f"The source's log shows no write since the last comparison, up to {report.as_of}.")
-        else:
-            lines.append(
-                f"This holds as of the comparison, at {report.as_of}; later writes to the source are not seen."
-            )
-        if losses := [*report.excluded, *(finding.name for finding in report.accepted)]:
-            lines.append(f"Left out or changed, as you have accepted: {abbreviate_names(losses)}.")
+    if report.has_passed:
+        lines += [*_describe_proof(report), *_describe_limits(report)]
     elif report.verdict == "given up":
         lines.append("The migration was given up.")
         if report.route == "prepared":

@@ -28,6 +28,7 @@ from node.tuning import tune_arrow
 from plugins.migration import cleanup
 from plugins.migration.record import MigrationRecord, MigrationReport, RecordTable, is_postgresql
 from plugins.migration.suspension import restore_rules, validate_rules
+from plugins.structure.sink_sequences import advance_sink_sequences
 
 LOCK_SECONDS = 3.0
 """How long to wait for the lock. The server needs a moment to notice that its last holder was killed."""
@@ -52,7 +53,7 @@ def run_migration(arguments: MigrationArguments, output: str) -> int:
     try:
         with keep_only_critical_logs():
             run_standard_loop(run_until_signal(session.run()))
-        code = OK if session.report.verdict in ("safe to switch", "ready", "given up") else FAILED
+        code = OK if session.report.has_passed or session.report.verdict in ("ready", "given up") else FAILED
     except (KeyboardInterrupt, asyncio.CancelledError):
         code = session.report_failure("interrupted", INTERRUPTED)
     except CommandError as error:
@@ -122,7 +123,7 @@ class MigrationSession:
         """Print an error with the ways to go on, and return the exit code."""
         self.report.error = "\n".join(map(format_message, message.split("\n")))
         print_event(self.report.error)
-        if self.report.verdict == "safe to switch":
+        if self.report.has_passed:
             print_event("The verdict stands, but the clean-up is not complete. The same command continues it.")
             return code
         self.report.verdict = "failed"
@@ -208,7 +209,7 @@ class MigrationSession:
 
     async def _work_on_migration(self) -> None:
         record = await self._read_record()
-        if record is None and self.report.verdict == "safe to switch":  # this call has missed the handover
+        if record is None and self.report.has_passed:  # this call has missed the handover
             self.report.verdict = "failed"
             raise CommandError("the other `collect migrate` has ended; its output has the result of the validation")
         if record is None and self._arguments.give_up:
@@ -229,7 +230,7 @@ class MigrationSession:
                 self.report = msgspec.structs.replace(record.report, verdict="failed")
                 migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
                 self.report.problems = await migrator.find_writes_since_verdict()
-                self.report.verdict = "not safe to switch" if self.report.problems else "safe to switch"
+                self.report.verdict = "not safe to switch" if self.report.problems else record.best_verdict
                 self._print_verdict()
                 await self._finish_migration(record, engine)
             elif self._arguments.give_up or record.step == "giving up":
@@ -259,6 +260,7 @@ class MigrationSession:
             options = " ".join(["--follow"] * record.follow + [f"--exclude {name}" for name in record.exclude])
             raise UsageError(f"the unfinished migration was begun with {options or 'neither --follow nor --exclude'}")
         record.accept = [*dict.fromkeys([*record.accept, *arguments.accept])]
+        advance_sink_sequences(self._records.db, record.plan, arguments.advance_sequence)
         if record.stale:
             self._plan_reload(record)
         record.report = None

@@ -114,7 +114,7 @@ class Migration:
         text = self.read_text()
         assert self.process.returncode == code, text
         assert "Traceback" not in text, text
-        assert code == 0 or not re.search('Safe to switch|"safe to switch', text), text
+        assert code == 0 or not re.search('Safe to switch|"safe to switch|The rows are equal|"rows equal', text), text
         return text
 
     def read_report(self, code: int) -> MigrationReport:

@@ -199,3 +199,27 @@ def test_the_plan_refuses_names_that_the_load_would_refuse(postgresql: str) -> N
     assert sorted(problems) == ["name:odd\tschema.t", "name:odd\nname", "name:odd_column", "name:odd_prefix"]
     run_migration(source, sink, "--yes", "--exclude", "odd*")
     assert len(run_psql(sink, 'TABLE "für alle"')) == 1
+
+
+def test_what_only_the_sink_has_is_kept_by_the_printed_options(postgresql: str) -> None:
+    tables = "CREATE TABLE posts (id int PRIMARY KEY); CREATE TABLE schema_steps (file text)"
+    source = create_database(postgresql, f"{tables}; INSERT INTO posts VALUES (23)")
+    sink = create_sink(postgresql, f"{tables}; INSERT INTO schema_steps VALUES ('01.sql'); CREATE SEQUENCE feed")
+    problems = read_report(source, sink, "--yes", code=1).problems
+    verdict = run_migration(source, sink, *(word for problem in problems for word in problem.remedy.split()[-2:]))
+    assert "Test the parts of the application" in verdict
+    assert run_psql(sink, "SELECT file, nextval('feed') FROM schema_steps") == ["01.sql|24"]
+
+
+def test_a_translation_logs_its_progress_and_claims_only_equal_rows(postgresql: str) -> None:
+    sink = create_sink(postgresql)
+    gate = Gate(sink)
+    gate.close_at("CREATE TABLE .*_collect_positions")
+    with start_migration(create_old_club(), sink) as migration:
+        migration.wait_for(lambda: "Loading 3 tables: 0 of 3 tables" in migration.read_text())
+        gate.open()
+        text = migration.wait_for_end(0)
+    verdict = text.partition("The rows are equal. ")[2]
+    assert "test the application" in verdict
+    assert "its own schema" in verdict
+    assert "safe to switch" not in text.lower()

@@ -1,0 +1,119 @@
+"""Finds the rows that only a prepared sink has, which the load would remove.
+
+An application seeds its new tables, and each installation gives the same seed row other ids and times. So rows are
+matched by their natural key. What an unmatched row means depends on its table:
+
+- The *schema history* describes the sink's own schema, and should stay. Only its names reveal such a table.
+- A table with a foreign key from or to it, or with a time of the last update, holds the application's data. Users edit
+  and delete its seed rows, and replacing them is the purpose of a migration. That is a note.
+- About any other table nothing is known, so the user decides.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+
+from collect_node.plugin.types import INTEGER_RANGES
+from collect_node.plurals import format_count
+from plugins.mysql.dialect import Mysql
+from plugins.sql.database import PLACEHOLDER, Database, TableSchema
+from plugins.structure.inventory import choose_schema, quote_table
+from plugins.structure.plan import Finding, TablePair, format_exclusion
+
+MAX_SEED_ROWS = 10_000
+"""How many rows of a table are searched in the source. One statement has a parameter for each."""
+ROWS_PER_FETCH = 2_000
+_HISTORY_TABLE = re.compile(r"migrat|schema(?!s)|version(?!s)|changelog|updatelog|upgrade|(\b|_)patch", re.IGNORECASE)
+_HISTORY_COLUMN = re.compile(r"migration|(is_?)?applied(_?at|_?on)?", re.IGNORECASE)
+_STEP_COLUMN = re.compile(r"version|migration|name|file|script|checksum|hash", re.IGNORECASE)
+"""The columns of a schema history that say what was applied, and not when or by whom."""
+_UPDATE_TIME = re.compile(r"updated|modified", re.IGNORECASE)
+
+_Key = tuple[str, ...]
+
+
+async def find_sink_rows(source: Database, sink: Database, pair: TablePair, table: TableSchema) -> list[Finding]:
+    """Report the rows of the sink's `table` that have no counterpart in the source."""
+    first_rows = await sink.fetch_rows(f"SELECT 1 FROM {quote_table(sink, pair.sink)} LIMIT 2")
+    if not first_rows:
+        return []
+    is_linked = await _has_foreign_keys(sink, pair.sink)
+    is_history = not is_linked and _is_named_like_history(pair.sink, table.columns)
+    comparable = _list_comparable_columns(sink, pair, table)
+    defaulted = (await sink.catalog.read_write_rules(choose_schema(sink), pair.sink)).defaulted
+    counters = defaulted.intersection(table.primary_key).difference(_select_texts(table, comparable))
+    key = _choose_natural_key(table, [name for name in comparable if name not in counters])
+    if is_history:
+        key += [name for name in comparable if _STEP_COLUMN.search(name) and name not in key]
+    missing = await _find_missing_keys(source, sink, pair, key)
+    if missing and len(first_rows) == 1 and not is_history:  # a single row of settings or counters may have been edited
+        identity = [name for name in table.primary_key or _select_texts(table, key) if name in comparable]
+        if not await _find_missing_keys(source, sink, pair, identity):
+            return []
+    if not missing:
+        return []
+    message = _describe_removal(missing, key if is_history else key[:1])  # a further column may hold a password
+    exclusion = format_exclusion(pair.source)
+    if is_history:
+        message += "; the table seems to record the changes of the sink's own schema"
+        remedy = f"check that both databases are of one version of the application, and keep its rows with {exclusion}"
+        return [Finding("loss", "schema-history", pair.source, message, remedy)]
+    if is_linked or any(map(_UPDATE_TIME.search, table.columns)):
+        return [Finding("note", "sink-rows", pair.source, message)]
+    remedy = f"if the application needs the sink's rows instead of the source's, keep them with {exclusion}"
+    return [Finding("loss", "sink-rows", pair.source, message, remedy)]
+
+
+async def _has_foreign_keys(sink: Database, name: str) -> bool:
+    schema, table = sink.locate_table(choose_schema(sink), name)
+    outgoing = await sink.catalog.read_foreign_keys(schema, table, incoming=False)
+    return bool(outgoing or await sink.catalog.read_foreign_keys(schema, table, incoming=True))
+
+
+def _is_named_like_history(table: str, columns: Iterable[str]) -> bool:
+    return bool(_HISTORY_TABLE.search(table.rpartition(".")[2])) or any(map(_HISTORY_COLUMN.fullmatch, columns))
+
+
+def _list_comparable_columns(sink: Database, pair: TablePair, table: TableSchema) -> list[str]:
+    """List the loaded columns whose values both databases spell alike."""
+    kinds = ("text", *INTEGER_RANGES, "binary") if isinstance(sink, Mysql) else ("text", *INTEGER_RANGES)
+    return [name for name in pair.columns.values() if table.columns[name].value_type.kind in kinds]
+
+
+def _select_texts(table: TableSchema, columns: Iterable[str]) -> list[str]:
+    return [name for name in columns if table.columns[name].value_type.kind not in INTEGER_RANGES]
+
+
+def _choose_natural_key(table: TableSchema, columns: Collection[str]) -> list[str]:
+    """Choose the texts of a unique key, else a unique key, else all texts, else all `columns`."""
+    keys = [[*index.columns] for index in table.indexes if index.unique and {*index.columns} <= {*columns}]
+    candidates = [*(_select_texts(table, key) for key in keys), *keys, _select_texts(table, columns)]
+    return next(filter(None, candidates), [*columns])
+
+
+async def _find_missing_keys(source: Database, sink: Database, pair: TablePair, key: Sequence[str]) -> list[_Key]:
+    """Return the values of `key` for each row of the sink that no row of the source matches."""
+    select = f"SELECT {', '.join(_cast_to_text(sink, key))} FROM {quote_table(sink, pair.sink)}"
+    seeds = [*map(tuple, await sink.fetch_rows(f"{select} LIMIT {MAX_SEED_ROWS}"))]
+    missing = {*seeds}
+    source_names = {other: name for name, other in pair.columns.items()}
+    texts = _cast_to_text(source, [source_names[name] for name in key])
+    sought = [*{seed[0] for seed in seeds}]
+    where = f"{texts[0]} IN ({', '.join(PLACEHOLDER for _ in sought)})"
+    statement = f"SELECT {', '.join(texts)} FROM {quote_table(source, pair.source)} WHERE {where}"
+    async with source.transaction(read_only=True), source.open_cursor(statement, sought) as fetch:
+        while rows := (await fetch(ROWS_PER_FETCH)).rows:
+            missing.difference_update(map(tuple, rows))
+    return sorted(seed for seed in seeds if seed in missing)
+
+
+def _cast_to_text(db: Database, columns: Sequence[str]) -> list[str]:
+    """Without any column, all rows get the same text."""
+    text = "char" if isinstance(db, Mysql) else "text"
+    return [f"coalesce(CAST({db.quote_name(name)} AS {text}), '')" for name in columns] or ["''"]
+
+
+def _describe_removal(missing: Sequence[_Key], shown: Sequence[str]) -> str:
+    count = "at least " * (len(missing) == MAX_SEED_ROWS) + format_count(len(missing), "row")
+    example = ", ".join(f"{name} = {value[:60]!r}" for name, value in zip(shown, missing[0], strict=False))
+    return f"the load removes {count} that only the sink has" + (f", such as {example}" if example else "")
