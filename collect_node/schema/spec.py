@@ -286,6 +286,30 @@ class StepSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ] = None
 
 
+class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Collect the source once for each entry of a list, such as customers or devices. It has `source` or `values`.
+
+    `{target.FIELD}` in `[source]` stands for a field of the entry. Each row gets its id in the column `_target`.
+    """
+
+    source: Annotated[
+        PluginTable | None,
+        about(
+            "Where each run reads the list: a file, a table, a query or an API, with the same keys as `[source]`.",
+            {"plugin": "csv", "path": "customers.csv"},
+        ),
+    ] = None
+    values: Annotated[list[dict[str, Any]] | None, about("The list itself.", [{"id": "acme", "db": "shop_acme"}])] = (
+        None
+    )
+    key: Annotated[str, about("The field that identifies a target: a unique text or number.", "url", min_length=1)] = (
+        "id"
+    )
+    rate: Annotated[
+        PerSecond | None, about("The rate limit of each target. `limits.rate` covers all of them together.", "5/s")
+    ] = None
+
+
 class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A task. It is stored and returned in its canonical form: durations in seconds, rates per second, sinks as a
     list, and no key that has its default value.
@@ -394,6 +418,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
             {"kind": "shop"},
         ),
     ] = None
+    targets: TargetsSpec | None = None
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -299,6 +299,7 @@ class NodeHealth:
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
             programs=programs | self.list_programs(),
             regions=regions,
+            outdated_nodes=[facts.name for facts in live_facts if not facts.decrypts_checkpoints],
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},
         )

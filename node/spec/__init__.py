@@ -19,6 +19,9 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     sinks        splits a task with `sinks` into several; says where a sink writes
     streams      decides how each stream is collected, and narrows a spec to one stream
     stream_rules checks `[streams]`, `combine_streams` and the use of `{stream}`
+    targets      turns a list into targets, and a task into that of one target
+    target_templates  fills the untrusted values of a target into a source
+    target_rules checks a task with `[targets]`
     write_modes  decides whether a job may write to a destination that has rows
     steps        checks `[[steps]]`
     dependencies orders tasks by their `after`, and finds cycles

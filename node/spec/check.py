@@ -42,6 +42,7 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.extensions import load_extension
 from node.problems import MAX_ERRORS
+from node.spec import target_rules
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
 from node.spec.credentials import (
     list_credential_warnings,
@@ -160,7 +161,7 @@ class SpecCache(msgspec.Struct, frozen=True):
             return None
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
-        has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
+        has_references = b'"secret"' in data or b"{target." in data or "path" in spec.source or "program" in spec.source
         if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
             return None
         is_deep = text.count(b"[") + text.count(b"{") > MAX_DEPTH
@@ -230,8 +231,13 @@ class SpecChecker:
         spec.isolated = self._is_tenant_isolated(spec.tenant)
 
     def _check_url_credentials(self, spec: TaskSpec, problems: SpecProblems) -> None:
-        for role, table in (("source", spec.source), *(("sink", sink) for sink in spec.sink)):
-            plugin = self._plugins.registry.find_plugin(role, str(table.get("plugin")))
+        tables = [("source", spec.source), *(("sink", sink) for sink in spec.sink)]
+        if spec.targets and spec.targets.source:
+            tables.append(("targets/source", spec.targets.source))
+        for role, table in tables:
+            plugin = self._plugins.registry.find_plugin(
+                "sink" if role == "sink" else "source", str(table.get("plugin"))
+            )
             if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
                 refuse_url_credentials(table, f"/{role}", problems)
             refuse_crawl_credentials(table, f"/{role}", problems)
@@ -266,6 +272,7 @@ class SpecChecker:
             or b'"program"' in checked.data
             or b'"function"' in checked.data
             or checked.spec.steps
+            or checked.spec.targets
             or b'"connection"' in checked.data
             or has_placed_sides(checked.spec)
         )
@@ -347,7 +354,11 @@ class SpecChecker:
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
         self._check_url_credentials(spec, problems)
-        _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
+        data = _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
+        if b"{target." in data:
+            if problems.has_error_at("/targets"):
+                problems.raise_if_invalid()
+            target_rules.refuse_stray_placeholders(spec, problems)
         if spec.sites is not None:
             load_extension("sites:check-task")(spec, problems)
         self._check_plugins(spec, problems, single=single)
@@ -378,6 +389,8 @@ class SpecChecker:
         placed = self._check_own_placement(spec, spec.source, "/source", problems)
         plugins = self.get_plugin_checker(spec)
         readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
+        if spec.targets is not None:
+            target_rules.check_target_rules(spec, plugins, problems, placed=placed)
         source, spec = _check_source(spec, readers, problems, placed=placed)
         steps = _check_transforms(spec, readers, problems, placed=placed)
         if problems.has_error_at("/sink"):
@@ -394,6 +407,8 @@ class SpecChecker:
                 plugins.check_sink(table, spec.mode, pointer, problems, placed=is_placed, source=source)
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
+            if spec.targets is not None and not problems.has_error_at(pointer):
+                target_rules.check_target_sink(table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
             if spec.sites is not None and not problems.has_error_at(pointer):
                 load_extension("sites:check-sink")(spec, source, table, plugins, pointer=pointer, problems=problems)
@@ -424,16 +439,20 @@ def _check_source(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
     """Check the source. Returns its class if known, and the spec for further checks, in which it has an address."""
-    if spec.sites is None:
+    is_template = spec.sites is not None or spec.targets is not None
+    if not is_template:
         plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)
     if problems.has_error_at("/source"):
         return None, spec
-    if spec.sites is None:
-        elsewhere = placed or bool(spec.after)  # an upstream task may create its files
+    elsewhere = placed or bool(spec.after)  # an upstream task may create its files
+    if not is_template:
         source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
     else:
-        check_source = load_extension("sites:check-source")
-        source, sample = check_source(spec.source, describe_plugin_usage(spec), plugins, problems)
+        if spec.targets is not None:
+            source, sample = target_rules.check_target_source(spec, plugins, problems, placed=elsewhere)
+        else:
+            check_source = load_extension("sites:check-source")
+            source, sample = check_source(spec.source, describe_plugin_usage(spec), plugins, problems)
         if source is None:
             return None, spec
         spec = msgspec.structs.replace(spec, source=sample)

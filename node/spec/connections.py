@@ -608,6 +608,8 @@ def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], regis
             return table
 
     sinks = [rebind(table, registry.get_sink) for table in spec.sink]
+    if spec.targets and spec.targets.source:
+        spec = replace(spec, targets=replace(spec.targets, source=rebind(spec.targets.source, registry.get_source)))
     return replace(
         spec,
         source=rebind(spec.source, registry.get_source) if spec.sites is None else spec.source,

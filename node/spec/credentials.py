@@ -13,7 +13,7 @@ from plugins.options.credential_names import Certainty, is_credential, rate_cred
 MIN_KEY_LENGTH = 16
 """Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
 _URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
-_FREE_TABLES = (".auth.body", ".login.fields", "steps.env")
+_FREE_TABLES = (".auth.body", ".login.fields", "steps.env", "targets.values")
 """Tables in which the user chooses the names."""
 _AUTH_REMEDY = 'send it as {secret = "NAME"} in body or headers of auth'
 _SIGN_IN_URLS = {
@@ -31,6 +31,8 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
     sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}
     if spec.streams:
         sections |= {f"streams.{name}.transform": rule.transform for name, rule in spec.streams.items()}
+    if spec.targets:
+        sections |= {"targets.source": spec.targets.source or {}, "targets.values": spec.targets.values or []}
     if spec.steps:
         sections["steps"] = [{"args": step.args, "env": step.env} for step in spec.steps]
     return [
@@ -40,6 +42,10 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
         if tables
         for location, remedy in _find_credentials(tables, name)
     ]
+
+
+def has_url_password(url: object) -> bool:
+    return isinstance(url, str) and _URL_WITH_PASSWORD.match(url) is not None
 
 
 def list_url_credentials(url: object) -> list[str]:
@@ -72,8 +78,7 @@ def refuse_sign_in_credentials(table: PluginTable, pointer: str, problems: SpecP
         url: object = table
         for option in path.split("/"):
             url = url.get(option) if isinstance(url, dict) else None
-        has_password = isinstance(url, str) and _URL_WITH_PASSWORD.match(url)
-        for name in ["password"] if has_password else list_url_credentials(url):
+        for name in ["password"] if has_url_password(url) else list_url_credentials(url):
             problems.add(f"{pointer}/{path}", f"has the credential {name} in clear text", remedy=remedy)
 
 

@@ -100,6 +100,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and spec.mode == "full"
         and spec.expect == Expectations()
         and spec.errors.max == ErrorPolicy().max
+        and b'"targets"' not in text
         and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
@@ -210,6 +211,11 @@ def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
 
 def merge_section(base: Any, changes: dict[str, Any]) -> Any:
     return msgspec.convert(msgspec.to_builtins(base) | changes, type(base))
+
+
+def list_sources(spec: TaskSpec) -> list[PluginTable]:
+    """Return the source of a task, and that of its list of targets if it has one."""
+    return [spec.source, spec.targets.source] if spec.targets and spec.targets.source else [spec.source]
 
 
 def has_placed_sides(spec: TaskSpec) -> bool:

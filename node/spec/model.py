@@ -36,6 +36,8 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """Replicas of a slot in this region that vote on its lease, dead ones included."""
     voters_in: Mapping[str, int] = {}
     """The same for each region."""
+    outdated_nodes: Sequence[str] = ()
+    """Names of the live nodes that run version 3.0.0."""
     as_caller: bool = False
     """The task runs in `collect copy`, where its SQL steps need no permission."""
     tenant: str | None = None

@@ -14,6 +14,7 @@ from node.spec.connections import extract_identity
 from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
 from node.spec.streams import fill_stream_name, get_stream_label
+from node.spec.target_templates import MARK
 from node.systems import load_systems
 from plugins.registry import Registry
 from plugins.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
@@ -109,7 +110,7 @@ def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tup
     if "://" not in url:
         root, path = split_path(url.partition(":")[2] or str(table.get("path", "")))
         return "file", root, posixpath.normpath(path), schema or "main"
-    if (parts := urlsplit(url)).scheme not in _PORTS:
+    if MARK in url or (parts := urlsplit(url)).scheme not in _PORTS:
         return url, schema, table.get("connection")
     listed = [urlsplit(f"//{server}") for server in parts.netloc.rpartition("@")[2].split(",")]
     hosts = frozenset(

@@ -26,6 +26,7 @@ from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, T
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import deletes_rows, drop_operational_options
+from node.spec.target_templates import build_sample_source
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
@@ -483,7 +484,9 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
         return not get_stream_label(spec.source, source)
     if not source.offers_streams:
         return False
-    if "connection" in spec.source and "connection_url" not in spec.source:  # only the sites can bind it
+    if spec.targets is not None:
+        spec = replace(spec, source=build_sample_source(spec.source))
+    if "connection" in spec.source and "connection_url" not in spec.source:  # only a site or a target binds it
         for info in list_sample_connections(spec.source["connection"]):
             with contextlib.suppress(InvalidOption, OptionErrors):
                 bound = bind_table(spec.source, info, source)

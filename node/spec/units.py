@@ -28,7 +28,7 @@ DURATION_FORM = 'a duration such as "250ms", "5s", "10m", "2h", "1d" (or a numbe
 SIZE_FORM = 'a size such as "64MiB", "500kB" (or a number of bytes)'
 RATE_FORM = 'a rate such as "50/s", "600/m" (or a number per second)'
 
-SECTIONS = ("limits", "retry", "incremental", "expect", "diff")
+SECTIONS = ("limits", "retry", "incremental", "expect", "diff", "targets")
 """The tables of a task that have amounts."""
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)\s*", re.ASCII)

@@ -27,7 +27,8 @@ TemplateValues = Mapping[str, Any]
 """Placeholder -> value. None: it has no value in this request."""
 
 _PLACEHOLDER = re.compile(
-    r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until)(?::([^{}]+))?\}"
+    r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until|utf8\.(?:[0-9a-f]{2})*)"
+    r"(?::([^{}]+))?\}"
 )
 _LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][\w.]*)(?::[^{}]*)?\}")
 _URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
@@ -37,6 +38,11 @@ _URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
 def find_placeholders(template: Any) -> dict[str, str | None]:
     """Return the placeholders in a text, or in all texts of a JSON value, with their formats."""
     return {match[1]: match[2] for _, text in walk_texts(template) for match in _PLACEHOLDER.finditer(text)}
+
+
+def escape_text(text: str) -> str:
+    """Return a placeholder that stands for this text, so that no part of the text is taken for another one."""
+    return f"{{utf8.{text.encode().hex()}}}"
 
 
 def is_time_format(form: str) -> bool:
@@ -114,6 +120,8 @@ def _render_text(template: str, values: TemplateValues, escape: Callable[[str], 
 
 def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
     name, form = match.groups()
+    if name[:5] == "utf8.":
+        return bytes.fromhex(name[5:]).decode(errors="replace")
     value = values.get(name)
     if name == "cursor" and form is not None and not is_time_format(form):
         first = int(form) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", form) else form

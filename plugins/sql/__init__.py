@@ -14,6 +14,7 @@
     server       deadlines and keepalive for the connections to servers
     declarations looks up a declaration, such as `numeric(10,2)`, in the type table of a dialect
     tokens       splits the SQL of MySQL and SQLite into tokens, for the binary log and for migrations
+    parameters   binds values to the placeholders in a user's query
     coercion     finds values that a column would change without an error
     values       turns values of databases into JSON values
     text_rows    holds rows undecoded, in the text format of COPY

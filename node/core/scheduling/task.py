@@ -25,6 +25,8 @@ from node.spec.effective import EffectiveSpec, get_placement, get_program_name, 
 from node.spec.functions import list_function_offers
 from node.spec.schedule import compute_start_delay, find_next_instant, format_instant_after, format_run_instant
 from node.spec.streams import list_all_transforms
+from node.spec.target_templates import MARK
+from node.spec.targets import build_list_spec
 from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
@@ -452,6 +454,8 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     """Return what a node must have to run the task. For a task with `sites`, that is only its sink."""
     if spec.sites is not None:
         return derive_sink_requirements(spec, roots, origin)
+    if spec.targets is not None:
+        return _derive_target_requirements(spec, roots, origin)
     transforms = list_all_transforms(spec)
     plugins = [f"source:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
@@ -467,6 +471,14 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         spec=spec,
         has_placed_sides=has_placed_sides(spec),
     )
+
+
+def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
+    """Add what the list needs. Without a secret or a connection that the list names, only that target fails."""
+    needs = derive_requirements(replace(spec, targets=None), roots, origin)
+    listing = derive_requirements(build_list_spec(spec), {}, origin) if spec.targets and spec.targets.source else needs
+    secrets = frozenset(name for name in needs.secrets | listing.secrets if MARK not in name)
+    return replace(needs, plugins=needs.plugins | listing.plugins, secrets=secrets, spec=spec, needs_upgrade=True)
 
 
 def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:

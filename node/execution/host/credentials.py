@@ -156,6 +156,12 @@ class JobCredentials:
         """Return the value that a secret had when this job first read it."""
         return self.used.first_secrets.get(name) or self._read_secret({}, name)
 
+    def read_secret_hosts(self, name: str) -> Sequence[str] | None:
+        """Return the hosts to which a secret is bound; None if it may go to all."""
+        used: dict[str, _Secret] = {}
+        self._read_secret(used, name)
+        return used[name][1]
+
     def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
         """Return the value of a secret, and add it to `used` with its hosts."""
         tenant = self._facts.job.tenant

@@ -16,6 +16,7 @@
     steps              runs SQL and programs after a run was published
     sink_server        runs a sink for a job on another node
     probe              tests a connection
+    target_list        reads the list of a task's targets, and renders the task of one
     source_tables      lists the tables from which a task can choose
     repair_risk        decides whether a repair could destroy data
     planning           plans a run: its streams and their shards

@@ -13,9 +13,10 @@ from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.companions import OPTION, is_companion
-from node.spec.effective import has_placed_sides
+from node.spec.effective import has_placed_sides, list_sources
 from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
+from node.spec.target_templates import build_sample_source
 from plugins.capabilities import RunsSql
 from plugins.options.decoding import decode_options
 from plugins.registry import Registry
@@ -81,6 +82,9 @@ class TaskRoots:
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
     """List the root paths that the spec's plugins touch, as the plugins say."""
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
+    if spec.targets is not None:
+        samples = map(build_sample_source, list_sources(spec))
+        tables["source"] = [table for table in samples if "connection" not in table or "connection_url" in table]
     roles = tables if spec.sites is None else ["sink"]
     return [path for role in roles for table in tables[role] for path in _list_paths(registry, role, table)]
 

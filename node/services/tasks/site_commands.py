@@ -17,7 +17,10 @@ def build_site_refusal(what: str, remedy: str = _AT_THE_SITE) -> Refused:
 
 
 def require_same_kind(before: TaskSpec, after: TaskSpec) -> None:
-    """Refuse an edit that adds or removes `sites`: the rows that the task has written would have no owner."""
+    """Refuse an edit that changes what the rows belong to: those that the task has written would have no owner."""
+    if (before.targets and before.targets.key) != (after.targets and after.targets.key):
+        reason = "[targets] cannot be added to a task or removed, and its key cannot change"
+        raise build_refusal(409, "identity", f"{reason}; submit another task instead")
     if (before.sites is None) != (after.sites is None):
         raise build_refusal(
             409, "identity", "`sites` cannot be added to a task or removed; submit another task instead"

@@ -1,0 +1,80 @@
+"""Reads the list of a task's targets, and renders the task of one target with the credentials of this node."""
+
+import asyncio
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, Permanent
+from collect_node.schema.connections import ConnectionInfo
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, JobKey
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import close_stream
+from node.execution.pipeline.transforms import check_batch_type
+from node.spec.problems import suggest_closest_word
+from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, render_task
+from plugins.records.json_batches import to_json_batch
+
+
+async def read_targets(plugins: JobPlugins) -> list[Target]:
+    """Read the whole list, with the rights of the task. Raises Permanent if it is unusable, or as its source does."""
+    spec = plugins.facts.task_spec
+    assert spec.targets is not None
+    if spec.targets.values is not None:
+        return build_targets(spec, spec.targets.values)
+    reader = _derive_list_plugins(plugins)
+    builder = ListBuilder(spec)
+    async with reader.open_source() as source:
+        request = reader.build_request()
+        for plan in await source.plan(request):
+            batches = source.collect(CollectContext(request=replace(request, schema=source.schema), shard=plan))
+            try:
+                async for batch in batches:
+                    check_batch_type(batch)
+                    for row in to_json_batch(batch, None).records:
+                        builder.add_row(row)
+                    for _ in batch.rejected:
+                        builder.add_invalid_row("a row of the list cannot be read; correct its format")
+                    await asyncio.sleep(0)
+            finally:
+                await close_stream(batches)
+    return builder.finish_list()
+
+
+def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
+    """The job has nothing of the task's runs, such as a cursor or a rate. As a trial, it leaves no snapshot open."""
+    job = plugins.facts.job
+    reading = Job(
+        key=JobKey(job.key.task, job.key.run, "try"),
+        tenant=job.tenant,
+        spec=msgspec.json.encode(build_list_spec(plugins.facts.task_spec)),
+        token=job.token,
+        policy=job.policy,
+        hints={"shards": 1},
+    )
+    return JobPlugins(reading, plugins.process_host, plugins.credentials.used)
+
+
+def find_target(targets: list[Target], wanted: str) -> Target:
+    """Return the target with this id. Raises Permanent."""
+    by_id = {target.id: target for target in targets}
+    if wanted not in by_id:
+        remedy = suggest_closest_word(wanted, [*by_id][:10_000], f"its first is {targets[0].id!r}")
+        raise Permanent(f"the list has no target {wanted!r}; {remedy}", code="target")
+    return by_id[wanted]
+
+
+def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
+    """Return the ordinary task of one target. Raises CollectError, which concerns only that target."""
+
+    def find_connection(name: str) -> ConnectionInfo:
+        connection = plugins.credentials.read_connection({"connection": name})
+        assert connection is not None
+        return connection.info
+
+    facts = plugins.facts
+    find_hosts = plugins.credentials.read_secret_hosts
+    return render_task(
+        facts.task_spec, target, facts.source_class, find_connection=find_connection, find_hosts=find_hosts
+    )

@@ -1,0 +1,179 @@
+"""Checks a task with `[targets]` at its submit. A sample stands for the targets, whose values only a run judges."""
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, Source
+from collect_node.plugin.options import PluginUsage
+from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
+from node.spec import streams
+from node.spec.effective import has_placed_sides
+from node.spec.plugins import PluginChecker, describe_plugin_usage
+from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
+from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
+from plugins.tables.names import ALL_SCHEMAS
+from plugins.traits import get_traits
+
+_LIST = "/targets/source"
+_SAME_SOURCE = "source: has no placeholder such as {target.id}, so all targets get the same rows"
+
+
+def refuse_stray_placeholders(spec: TaskSpec, problems: SpecProblems) -> None:
+    """Report `{target.FIELD}` where nothing fills it in. Raises InvalidSpec, because other errors would mislead."""
+    if spec.targets is None:
+        parts = {"source": {name: spec.source.get(name) for name in (*PLACES, "connection")}}
+        message = "has {target.FIELD}, but there is no list of targets"
+        remedy = "add [targets] to the task, or --targets to `collect copy`"
+    else:
+        parts = msgspec.to_builtins(replace(spec, source={}, targets=replace(spec.targets, values=None)))
+        parts["sink"] = spec.sink[0] if len(spec.sink) == 1 else parts["sink"]
+        message = "has {target.FIELD}, which is filled in only in [source]"
+        remedy = "remove it; the column _target tells the rows of the targets apart"
+    if pointers := [*_find_placeholders(parts, "")]:
+        for pointer in pointers:
+            problems.add(pointer, message, remedy=remedy)
+        problems.raise_if_invalid()
+
+
+def _find_placeholders(value: Any, pointer: str) -> Iterator[str]:
+    if isinstance(value, str) and MARK in value:
+        yield pointer
+    elif isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _find_placeholders(key, pointer)
+            yield from _find_placeholders(inner, f"{pointer}/{escape_pointer(str(key))}")
+
+
+def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool) -> None:
+    """Check the list, and the keys of the task that do not go with it."""
+    section = spec.targets
+    assert section is not None
+    for key in ("sites", "range", "limit"):
+        if getattr(spec, key) is not None:
+            problems.add(f"/{key}", "cannot be used with targets", remedy="remove one of them")
+    if spec.diff is not None and spec.diff.schedule:
+        remedy = "remove it, and run `collect diff TASK --target ID`"
+        problems.add("/diff/schedule", "targets are compared one at a time", remedy=remedy)
+    if len(spec.sink) > 1:
+        problems.add("/sink", "a task with targets has one sink", remedy="write each as [sinks.NAME]")
+    if has_placed_sides(spec):
+        problems.add("/targets", "needs source and sink on the same node", remedy="use one [placement] for the task")
+    if outdated := plugins.context.outdated_nodes:
+        problems.add("/targets", f"is unknown to version 3.0.0, which {outdated[0]} runs", remedy="upgrade all nodes")
+    if not list_used_fields(spec.source):
+        problems.hints.append(_SAME_SOURCE)
+    if (section.source is None) == (section.values is None):
+        problems.add(
+            "/targets", "needs either source or values", remedy='write values = [{ id = "acme" }], for example'
+        )
+    elif section.source is not None:
+        _check_list_source(build_list_spec(spec), plugins, problems, placed=placed or bool(spec.after))
+    else:
+        _check_values(spec, section, problems)
+
+
+def _check_values(spec: TaskSpec, section: TargetsSpec, problems: SpecProblems) -> None:
+    try:
+        targets = build_targets(spec, section.values or ())
+    except Permanent as error:
+        problems.add("/targets/values", str(error))
+    else:
+        problems.hints += [f"targets.values: {each.id} will fail: {each.error}" for each in targets if each.error][:5]
+
+
+def _check_list_source(reader: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool) -> None:
+    table = reader.source
+    if "placement" in table:
+        problems.add(f"{_LIST}/placement", "the list is read where the source runs", remedy="remove it")
+    plugins.bind_connection("source", table, reader.tenant, _LIST, problems)
+    if problems.has_error_at(_LIST):
+        return
+    plugin = plugins.check_table("source", table, _LIST, problems, placed=placed, usage=PluginUsage())
+    if plugin is None or not issubclass(plugin, Source) or problems.has_error_at(_LIST):
+        return
+    if not plugin.replayable or plugin.captures_changes or "full" not in plugin.modes or _is_endless(table):
+        remedy = "take the list from a file, a table, a query or an API"
+        problems.add(f"{_LIST}/plugin", "cannot be read in full for each run", value=table["plugin"], remedy=remedy)
+    elif streams.has_several_streams(reader, plugin):
+        problems.add(_LIST, "has several tables", remedy="name the table or the collection, or give a query")
+
+
+def _is_endless(table: PluginTable) -> bool:
+    return table.get("idle_timeout") == "never"
+
+
+def check_target_source(
+    spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
+) -> tuple[type[Source] | None, PluginTable]:
+    """Check the source with sample values. Returns its class and the sample; None if it has no valid sample."""
+    renderer = SourceRenderer(None)
+    try:
+        template = _bind_template(spec, plugins, problems)
+        if problems.has_error_at("/source"):
+            return None, {}
+        sample = renderer.render_source(template)
+    except TemplateError as error:
+        problems.add("/".join(["/source", *(escape_pointer(str(key)) for key in error.path)]), error.reason)
+        return None, {}
+    context = plugins.context
+    variable = {name for name, is_variable in renderer.secrets.items() if is_variable}
+    if renderer.has_variable_host and context.has_mesh:
+        for name in sorted(context.secrets.intersection(renderer.secrets) - variable):
+            if reason := explain_loose_secret(name, dict(context.bindings).get(name), is_variable=False):
+                problems.add("/source", reason)
+    context = replace(
+        context,
+        secrets=context.secrets | variable,
+        bindings=() if renderer.has_variable_host else context.bindings,
+        folders={} if MARK in f"{template.get('path')}{template.get('url')}" else context.folders,
+    )
+    lenient = dataclasses.replace(plugins, _context=context)
+    source = lenient.check_source(sample, describe_plugin_usage(spec), problems, placed=placed)
+    spec.source.update({name: sample[name] for name in sample.keys() - template.keys()})  # such as a digest of its code
+    if source is not None:
+        _check_source_kind(spec, source, problems)
+    return source, sample
+
+
+def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> PluginTable:
+    """Bind the source to its connection. If the list chooses that, bind a copy to the first that it could choose."""
+    template = spec.source
+    if has_variable_connection(template):
+        SourceRenderer(None).render_source({"connection": template["connection"]})
+        own = sorted(info.name for info in plugins.context.connections.values() if info.tenant == spec.tenant)
+        template = template | {"connection": next(match_names(template["connection"], own), template["connection"])}
+    plugins.bind_connection("source", template, spec.tenant, "/source", problems)
+    if "plugin" in template:
+        spec.source["plugin"] = template["plugin"]
+    return template
+
+
+def _check_source_kind(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
+    table = spec.source
+    can_reread = source.replayable and not (source.compares_runs or source.captures_changes or _is_endless(table))
+    if get_traits(table).runs_program or not can_reread:
+        remedy = "use a source for SQL, MongoDB, HTTP, files or Python, or submit a task for each target"
+        problems.add("/source/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
+    elif (
+        not problems.has_error_at("/source")
+        and MARK in streams.get_stream_label(table, source)
+        and any(map(streams.has_placeholder, spec.sink))
+    ):
+        problems.add("/sink", "has {stream}, so the list would choose where rows go", remedy="write a fixed name")
+
+
+def check_target_sink(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+    """Refuse a valid sink that cannot keep the rows and the state of each target."""
+    traits = get_traits(table)
+    if not (traits.has_dialect or traits.is_file):
+        remedy = "write into PostgreSQL, MySQL, SQLite, DuckDB, or a folder of CSV, JSON Lines or Parquet"
+        problems.add(f"{pointer}/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
+    elif table.get("schema") == ALL_SCHEMAS:
+        problems.add(f"{pointer}/schema", "cannot be * with targets", remedy="name one schema, or remove it")
+    elif table.get("replace_by"):
+        problems.add(f"{pointer}/replace_by", "cannot be used with targets", remedy="remove it, or upsert by a key")

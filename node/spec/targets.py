@@ -1,0 +1,185 @@
+"""Turns the rows of a list into targets, and a task with `[targets]` into the ordinary task of one target."""
+
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import InvalidOption, Permanent, Source
+from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.remedies import Phrase
+from collect_node.schema.connections import ConnectionInfo
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.connections import bind_table, extract_options, find_foreign_recipient
+from node.spec.credentials import has_url_password, list_url_credentials
+from node.spec.problems import suggest_closest_word
+from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateError, list_used_fields
+from plugins.options.decoding import OptionErrors, decode_options
+
+MAX_TARGETS = 1_000_000
+MAX_ID_LENGTH = 255
+MAX_VALUE_LENGTH = 4096
+MAX_LIST_LENGTH = 100_000_000
+"""Characters in the used fields of all targets. A job holds the list in memory."""
+_ID = re.compile(rf"[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
+_UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
+
+
+class Target(msgspec.Struct, frozen=True, array_like=True):
+    """One entry of a list. `fields`: those that the task uses. `error`: why the entry is invalid, if it is."""
+
+    id: str
+    fields: dict[str, Scalar] = {}
+    error: str = ""
+
+
+class ListBuilder:
+    """The targets among the rows of a list so far. An invalid row becomes a target that fails."""
+
+    def __init__(self, spec: TaskSpec) -> None:
+        assert spec.targets is not None
+        self._key = spec.targets.key
+        self._used = list_used_fields(spec.source)
+        self._targets: dict[str, Target] = {}
+        self._errors: list[Target] = []
+        self._rows = 0
+        self._length = 0
+
+    def add_row(self, row: Mapping[str, Any]) -> None:
+        """Raise Permanent if the list is too long."""
+        try:
+            name = to_text(_read_field(row, self._key))
+            if not _ID.fullmatch(name):
+                raise ValueError(f"its {self._key!r} must be one line of 1 to {MAX_ID_LENGTH} characters")
+        except ValueError as error:
+            self.add_invalid_row(str(error))
+            return
+        try:
+            target = Target(name, {field: _read_field(row, field) for field in self._used})
+        except ValueError as error:
+            target = Target(name, error=str(error))
+        if self._targets.setdefault(name, target) != target:
+            self._targets[name] = Target(name, error="the list has it twice, with different values; remove one")
+        self._count_row(target)
+
+    def add_invalid_row(self, reason: str) -> None:
+        self._errors.append(Target(f"(row {self._rows + 1})", error=reason))
+        self._count_row(self._errors[-1])
+
+    def _count_row(self, target: Target) -> None:
+        self._rows += 1
+        self._length += len(msgspec.json.encode(target))
+        if self._rows > MAX_TARGETS or self._length > MAX_LIST_LENGTH:
+            limit = f"{MAX_TARGETS:,} rows or {MAX_LIST_LENGTH // 10**6} MB"
+            raise Permanent(f"the list of targets has more than {limit}; split it among tasks", code="targets")
+
+    def finish_list(self) -> list[Target]:
+        """Return the targets. Raises Permanent if none of them is valid."""
+        targets = [*self._targets.values(), *(row for row in self._errors if row.id not in self._targets)]
+        if not targets:
+            raise Permanent("the list of targets is empty; check [targets]", code="targets")
+        if all(target.error for target in targets):
+            first = targets[0]
+            raise Permanent(f"the list has no valid target; {first.id}: {first.error}", code="targets")
+        return targets
+
+
+def build_targets(spec: TaskSpec, rows: Iterable[Mapping[str, Any]]) -> list[Target]:
+    """Return the targets of a whole list. Raises Permanent as `ListBuilder` does."""
+    builder = ListBuilder(spec)
+    for row in rows:
+        builder.add_row(row)
+    return builder.finish_list()
+
+
+def _read_field(row: Mapping[str, Any], name: str) -> Scalar:
+    """Return a field, which may be nested, as in `db.host`. Raises ValueError, which never repeats the value."""
+    value: Any = row
+    for key in [name] if name in row else name.split("."):
+        value = value.get(key) if isinstance(value, Mapping) else None
+    if value is None:
+        remedy = suggest_closest_word(name, row.keys() - {name}, "add it to the list")
+        raise ValueError(f"it has no value in the field {name!r}; {remedy}")
+    if isinstance(value, Decimal) or (isinstance(value, int) and value.bit_length() > 63):
+        value = str(value)
+    elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        value = int(value)  # one fraction in a column must not change the other ids
+    if not isinstance(value, Scalar) or (isinstance(value, float) and not math.isfinite(value)):
+        raise ValueError(f"its field {name!r} must be one text or number; correct the list")
+    if isinstance(value, str) and (len(value) > MAX_VALUE_LENGTH or _UNSTORABLE.search(value)):
+        raise ValueError(f"its field {name!r} must be Unicode without NUL, of up to {MAX_VALUE_LENGTH} characters")
+    if has_url_password(value) or list_url_credentials(value):
+        raise ValueError(f"its field {name!r} is a URL with a credential; remove that, and name a secret in the task")
+    return value
+
+
+def build_list_spec(spec: TaskSpec) -> TaskSpec:
+    """Return a task that reads the list, with the rights of this one. It has no sink."""
+    assert spec.targets is not None
+    assert spec.targets.source is not None
+    return TaskSpec(source=spec.targets.source, sink=[], name=spec.name, tenant=spec.tenant, isolated=spec.isolated)
+
+
+def render_task(
+    spec: TaskSpec,
+    target: Target,
+    plugin: type[Source],
+    *,
+    find_connection: Callable[[str], ConnectionInfo],
+    find_hosts: Callable[[str], Sequence[str] | None],
+) -> TaskSpec:
+    """Return the ordinary task that collects one target. Raises Permanent (code "target").
+
+    Its job checks roots, networks, the tenant's grants and the hosts of secrets, as the job of any task does.
+
+    Args:
+        spec: The task with `[targets]`.
+        target: An entry of its list.
+        plugin: The class of its source.
+        find_connection: Returns the tenant's connection with this name.
+        find_hosts: Returns the hosts to which a secret is bound; None if it may go to all.
+
+    """
+    if target.error:
+        raise Permanent(target.error, code="target")
+    renderer = SourceRenderer(target.fields)
+    template = spec.source
+    try:
+        if has_variable_connection(template):
+            name = renderer.render_source({"connection": template["connection"]})["connection"]
+            template = bind_table(template, find_connection(name), plugin)
+        source = renderer.render_source(template)
+        if "connection" in source:
+            _require_own_host(source, plugin)
+    except (TemplateError, InvalidOption, OptionErrors) as error:
+        raise Permanent(str(error), code="target") from None
+    if renderer.has_variable_host:
+        for secret, is_variable in renderer.secrets.items():
+            if reason := explain_loose_secret(secret, find_hosts(secret), is_variable=is_variable):
+                raise Permanent(reason, code="target")
+    return replace(spec, source=source, targets=None)
+
+
+def has_variable_connection(source: PluginTable) -> bool:
+    return isinstance(name := source.get("connection"), str) and MARK in name
+
+
+def _require_own_host(source: PluginTable, plugin: type[Source]) -> None:
+    if foreign := find_foreign_recipient(source, plugin, decode_options(plugin.Options, extract_options(source))):
+        raise TemplateError((), f"names the host {foreign}, which is not that of its connection")
+
+
+def explain_loose_secret(name: str, hosts: Sequence[str] | None, *, is_variable: bool) -> str:
+    """Say why a secret cannot go to a host from a list; "" if it can. `is_variable`: the list has chosen it too."""
+    remedy = Phrase("bind-secret", f"store it with `collect secrets set {name} --host HOST`", {"name": name})
+    if is_variable and (hosts is None or len(hosts) != 1 or "*" in hosts[0]):
+        return (
+            f"the list chooses both the host and the secret {name!r}, so it must be bound to exactly one host; {remedy}"
+        )
+    if hosts is None:
+        return f"the list chooses the host, so the secret {name!r} must be bound to the hosts that may get it; {remedy}"
+    return ""
