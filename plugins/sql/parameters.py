@@ -35,15 +35,15 @@ def _quote_mysql_text(text: str) -> str:
     return f"_utf8mb4 X'{text.encode().hex()}'"
 
 
-_STANDARD_TOKEN = r"""'(?:[^']|'')*'?|"[^"]*"?"""
-_POSTGRESQL_TOKEN = (
-    rf"[eE]'(?:[^'\\]|''|\\.|'(?:\s|--[^\n\r]*+)++')*'?|{_STANDARD_TOKEN}|--[^\n\r]*|(?P<nests>/\*)"
+_STANDARD_QUOTES = r"""'(?:[^']|'')*'?|"[^"]*"?"""
+_POSTGRESQL_LEXEME = (
+    rf"[eE]'(?:[^'\\]|''|\\.|'(?:\s|--[^\n\r]*+)++')*'?|{_STANDARD_QUOTES}|--[^\n\r]*|(?P<nests>/\*)"
     rf"|(?P<tag>\$(?:(?![0-9])[\w\x80-\U0010ffff]+)?\$).*?(?:(?P=tag)|\Z)|(?![0-9$]){_NAME_CHARACTER}+"
 )
 _SYNTAXES = {
-    "postgresql": _Syntax(_POSTGRESQL_TOKEN, _quote_postgresql_text),
-    "duckdb": _Syntax(_POSTGRESQL_TOKEN, _quote_standard_text),
-    "sqlite": _Syntax(rf"{_STANDARD_TOKEN}|`[^`]*`?|\[[^\]]*\]?|--[^\n]*|/\*.*?(?:\*/|\Z)", _quote_standard_text),
+    "postgresql": _Syntax(_POSTGRESQL_LEXEME, _quote_postgresql_text),
+    "duckdb": _Syntax(_POSTGRESQL_LEXEME, _quote_standard_text),
+    "sqlite": _Syntax(rf"{_STANDARD_QUOTES}|`[^`]*`?|\[[^\]]*\]?|--[^\n]*|/\*.*?(?:\*/|\Z)", _quote_standard_text),
     "mysql": _Syntax(
         r"""'(?:[^'\\]|''|\\.)*'?|"(?:[^"\\]|\\.)*"?|`[^`]*`?|(?:\#|--(?=\s))[^\n]*|/\*.*?(?:\*/|\Z)""",
         _quote_mysql_text,
