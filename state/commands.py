@@ -134,6 +134,7 @@ class StartRun(RunCommand, frozen=True):
     `force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
     `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
+    `targets`: the run collects only those with these ids. `refreshes_targets`: they start over.
     """
 
     kind = "run"
@@ -142,6 +143,8 @@ class StartRun(RunCommand, frozen=True):
     refreshes: int | None = None
     streams: tuple[str, ...] = ()
     accepted: dict[str, list[str]] = {}
+    targets: tuple[str, ...] = ()
+    refreshes_targets: bool = False
 
 
 class RetryRun(RunCommand, frozen=True):

@@ -209,6 +209,38 @@ class SinkWrites(Fact, frozen=True, array_like=True):
         return SinkWrites(self.day_bytes + other.day_bytes, self.wait or other.wait, since)
 
 
+MAX_TARGET_ERRORS = 5
+
+
+class TargetTotals(Fact, frozen=True, array_like=True):
+    """The targets of a task after a run, or those of one shard. A target that the run leaves out counts as it was.
+
+    missing: they have left the list. oldest_success_ms: of the listed ones; without a success, when it was listed.
+    errors: the id, the error and the fault of a few failed ones. list_error: why the run uses the previous list.
+    """
+
+    listed: BoundedInt = 0
+    succeeded: BoundedInt = 0
+    failed: BoundedInt = 0
+    missing: BoundedInt = 0
+    oldest_success_ms: Millis = 0
+    errors: tuple[tuple[str, str, Fault | None], ...] = ()
+    list_error: str = ""
+
+    def add(self, other: "TargetTotals | None") -> "TargetTotals":
+        if other is None:
+            return self
+        return TargetTotals(
+            self.listed + other.listed,
+            self.succeeded + other.succeeded,
+            self.failed + other.failed,
+            self.missing + other.missing,
+            min(filter(None, (self.oldest_success_ms, other.oldest_success_ms)), default=0),
+            tuple(sorted(self.errors + other.errors, key=lambda error: error[0])[:MAX_TARGET_ERRORS]),
+            self.list_error or other.list_error,
+        )
+
+
 class Totals(Fact, frozen=True, array_like=True):
     """Numbers of records, and bytes read from the source.
 
@@ -217,7 +249,7 @@ class Totals(Fact, frozen=True, array_like=True):
     schema_changes: what was changed in the columns of the sinks.
     warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
     names: what the run has added to the task's `BoundNames`.
-    writes: None unless a sink reports them.
+    writes: None unless a sink reports them. targets: None unless the task has some.
     """
 
     read: BoundedInt = 0
@@ -232,6 +264,7 @@ class Totals(Fact, frozen=True, array_like=True):
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
     writes: SinkWrites | None = None
+    targets: TargetTotals | None = None
 
     def add(self, other: "Totals") -> "Totals":
         return Totals(
@@ -247,6 +280,7 @@ class Totals(Fact, frozen=True, array_like=True):
             merge_schema_changes(self.warnings, other.warnings),
             self.names.add(other.names) if self.names else other.names,
             self.writes.add(other.writes) if self.writes else other.writes,
+            self.targets.add(other.targets) if self.targets else other.targets,
         )
 
 

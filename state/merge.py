@@ -80,6 +80,8 @@ class RunRequest(msgspec.Struct, frozen=True):
     refreshes: int | None = None
     streams: tuple[str, ...] = ()
     accepted: Fields = {}
+    targets: tuple[str, ...] = ()
+    refreshes_targets: bool = False
 
 
 class EditRecord(msgspec.Struct, frozen=True, kw_only=True):

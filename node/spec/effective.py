@@ -102,6 +102,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and spec.errors.max == ErrorPolicy().max
         and b'"targets"' not in text
         and b'"placement"' not in text
+        and b'"targets"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
         and b'"function"' not in text

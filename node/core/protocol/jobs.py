@@ -16,7 +16,17 @@ from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
-from state.facts import BoundNames, Drops, Fields, SinkWrites, StageTimes, StreamPlan, StreamProfile, StreamState
+from state.facts import (
+    BoundNames,
+    Drops,
+    Fields,
+    SinkWrites,
+    StageTimes,
+    StreamPlan,
+    StreamProfile,
+    StreamState,
+    TargetTotals,
+)
 
 AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Job.passed`."""
@@ -148,6 +158,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0,
     and for bulk tasks without a transform.
     `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
+    `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
+    `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
     """
 
     key: JobKey
@@ -205,6 +217,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     letter_runs: tuple[str, ...] = ()
     checkpoint_key: str = ""
     bookmarks: dict[str, BookmarkDraft] | None = None
+    targets: tuple[str, ...] = ()
+    target_resets: dict[str, int] = {}
+    target: str = ""
 
     @property
     def sink_run(self) -> str:
@@ -283,6 +298,7 @@ class JobCounts(msgspec.Struct, array_like=True):
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
     writes: SinkWrites | None = None
+    targets: TargetTotals | None = None
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

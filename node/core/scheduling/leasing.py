@@ -337,6 +337,9 @@ class Leasing:
         if speeds is not None:
             nodes = speeds.pick_preferred_nodes(nodes)
         loads = self._count_shard_loads()
+        if task.run is not None and task.effective.spec.targets:  # its shards are few, and of equal size
+            own = Counter(leased.node for leased in task.run.list_leased_shards())
+            nodes = [node for node in nodes if own[node] == min(own[other] for other in nodes)]
         return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", {node: loads[node] for node in nodes})
 
     # ---- assigning
@@ -528,7 +531,8 @@ class Leasing:
         run.has_begun = True
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
-        nodes = len(self.scheduler.ownership.get_live_nodes())
+        has_targets = run.effective.spec.targets is not None
+        nodes = len(self.list_eligible_nodes(task.needs) if has_targets else self.scheduler.ownership.get_live_nodes())
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
         job = msgspec.structs.replace(
             job, checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key)

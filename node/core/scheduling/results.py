@@ -8,6 +8,7 @@ import msgspec
 
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plugin.remedies import Phrase
+from collect_node.plurals import format_count
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
@@ -247,8 +248,9 @@ class ResultRecorder:
         if counts.names:  # only what no shard has reported, as thousands of shards repeat them
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
         writes = counts.writes or before.writes
+        targets = counts.targets or before.targets
         shard.totals = Totals(
-            read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names, writes
+            read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names, writes, targets
         )
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
@@ -359,6 +361,8 @@ class ResultRecorder:
             run.shards.add_totals(Totals(warnings=shard.totals.warnings, writes=shard.totals.writes))
             if run.list_failed_shards():
                 self.finish_run(task, run, "failed", error=_describe_failure(run))
+            elif (targets := run.shards.sum_totals().targets) and (targets.failed or targets.list_error):
+                self._finish_targets(task, run, targets)
             else:
                 self.finish_run(task, run, _pick_success_state(task, run))
             return
@@ -440,6 +444,19 @@ class ResultRecorder:
         failure_state = "partial" if run.published else "failed"
         self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
 
+    def _finish_targets(self, task: LiveTask, run: LiveRun, targets: model.TargetTotals) -> None:
+        """End a run in which targets or their list have failed. A run of some targets answers only for these."""
+        chosen = run.request.targets
+        failures = [shard.totals.targets for shard in run.shards.values() if shard.totals.targets]
+        errors = sorted(error[:2] for part in failures for error in part.errors if error[0] in chosen or not chosen)
+        if not errors:
+            self.finish_run(task, run, "partial" if targets.list_error else _pick_success_state(task, run))
+            return
+        failed, total = (len(errors), len(chosen)) if chosen else (targets.failed, targets.listed)
+        run.published = failed < total or run.shards.sum_totals().written > 0
+        error = f"{failed:,} of {format_count(total, 'target')} failed; {': '.join(errors[0])}"
+        self.finish_run(task, run, "partial" if run.published else "failed", error=error)
+
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "", restart: bool = False) -> None:
         """End the run. If it has published everything and the task has steps, begin those instead.
 
@@ -478,7 +495,11 @@ class ResultRecorder:
         self._record_ended_shards(task, run)
         if state == "partial":
             _add_unreported_letters(task, run)
-        if good and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run)):
+        if (
+            good
+            and _has_read_all_targets(run)
+            and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run))
+        ):
             old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, replaced)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]
@@ -584,6 +605,12 @@ def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
         run.shards.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
     )
     return "partial" if has_letters else "succeeded"
+
+
+def _has_read_all_targets(run: LiveRun) -> bool:
+    """If not, earlier dead letters may still stand for missing rows."""
+    targets = run.effective.spec.targets and run.shards.sum_totals().targets
+    return not (targets and (targets.failed or run.request.targets))
 
 
 def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:

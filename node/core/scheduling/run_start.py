@@ -81,7 +81,7 @@ def create_run(
     is fixed.
     """
     replay = request.kind == "letters"
-    solo = not replay and definition.spec.mode != "range" and not sharded
+    solo = not replay and definition.spec.mode != "range" and not (sharded or definition.spec.targets)
     run = LiveRun(
         request=request,
         name=request.run,
@@ -171,6 +171,11 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         return
     if loaded := _find_load_to_retry(task, run):
         run.begin_steps(loaded)
+        return
+    if spec.targets:  # their cursors are in the sink. A retry skips those that the retried run has published
+        before = task.facts.runs.get(run.request.origin)
+        fact = merge.pick_run_fact(before.facts) if before else None
+        run.origin = (fact.origin or run.request.origin) if fact and fact.revision == run.effective.revision else ""
         return
     if origin := _find_run_to_resume(scheduler, task, run):
         _resume_from_run(scheduler, task, run, origin)
@@ -315,13 +320,36 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
             return narrow(job)
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
         return structs.replace(narrow(job), related=tuple(map(narrow, jobs)))
+    if run.effective.spec.targets:
+        return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
     if job.key.kind == "plan":
         states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
-        reload = task.desired.cursor_revision if run.effective.revision >= task.desired.cursor_revision else 0
+        reload = _find_last_reload(task, run)
         return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task), reload=reload)
     if run.resumes_by_position and (resets := _collect_stream_resets(task)):
         job = structs.replace(job, stream_resets=resets)
     return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)
+
+
+def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
+    return task.desired.cursor_revision if run.effective.revision >= task.desired.cursor_revision else 0
+
+
+def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
+    """Each shard plans and publishes its targets, so it gets what such jobs need."""
+    effective = task.effective
+    refreshes = [request for request in task.desired.requests if request.refreshes_targets and request.run <= run.name]
+    return structs.replace(
+        job,
+        spec=json.encode(structs.replace(run.effective.spec, limits=effective.limits, retry=effective.retry)),
+        hints={**job.hints, "nodes": nodes},
+        past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
+        min_records=run.min_records,
+        reload=_find_last_reload(task, run),
+        stream_resets=_collect_stream_resets(task),
+        targets=run.request.targets,
+        target_resets={target: request.revision for request in refreshes for target in request.targets},
+    )
 
 
 def _collect_stream_resets(task: LiveTask) -> dict[str, int]:

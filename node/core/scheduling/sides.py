@@ -40,7 +40,7 @@ def derive_sides(
     needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts], inspect: InspectPlugin
 ) -> list[TaskRequirements]:
     """Return the needs of the node that gets the job, followed by those of each sink that it may reach remotely."""
-    if (spec := needs.spec) is None:
+    if (spec := needs.spec) is None or spec.targets:
         return [needs]
 
     def derive_side(table: PluginTable, uses: Sequence[PluginUse], **parts: object) -> TaskRequirements:
