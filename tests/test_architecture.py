@@ -42,6 +42,7 @@ ROOMS = (
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.transport", "node.membership",
     "node.core",
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
+    "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip
 """A room may import what stands before it, never what stands after it."""

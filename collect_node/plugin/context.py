@@ -1,5 +1,7 @@
 """What the node provides to a plugin: folders, the network, rate limits, locks, a cache, metrics and alerts."""
 
+import hashlib
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
@@ -21,6 +23,9 @@ SOURCE_SITE = "_source_site"
 """The name under which a site sends a field `_site` of its source."""
 SITE = "_site"
 """The field that names the site of a record; see `Scope`."""
+TARGET = "_target"
+"""The field that names the target of a record."""
+_PLAIN_FOLDER = re.compile(r"(?!(con|prn|aux|nul|com\d|lpt\d)$)[a-z0-9][a-z0-9_-]{0,62}")
 
 MAX_DOWNLOAD = 10 << 30
 """Bytes. The default of `[network] max_download`."""
@@ -34,7 +39,7 @@ class Scope(msgspec.Struct, frozen=True):
 
     Attributes:
         column: An underscore and a noun in lower case, such as `_site`.
-        value: At most 63 characters, which are valid as the name of a folder.
+        value: For a site, at most 63 characters, which are valid as the name of a folder. For a target, at most 255.
 
     """
 
@@ -48,6 +53,14 @@ class Scope(msgspec.Struct, frozen=True):
     def noun(self) -> str:
         """What messages call the scope, such as "site"."""
         return self.column.removeprefix("_")
+
+    @property
+    def folder(self) -> str:
+        """A name that is valid in any file system, and differs from that of any other scope in more than case."""
+        if self.column == SITE or _PLAIN_FOLDER.fullmatch(self.value):
+            return self.value
+        readable = "-".join(re.findall("[a-z0-9]+", self.value.lower()))[-40:].lstrip("-")
+        return f"{readable}~{hashlib.blake2b(self.value.encode(), digest_size=6).hexdigest()}"
 
 
 NO_SCOPE = Scope()

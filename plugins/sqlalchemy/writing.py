@@ -49,7 +49,7 @@ from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TargetState, TargetStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
-from plugins.tables.scopes import SCOPE_TYPE, build_lost_rows_error
+from plugins.tables.scopes import build_lost_rows_error, get_scope_type
 
 
 class _Write(NamedTuple):
@@ -219,7 +219,8 @@ class Writer:
                 Schema(tuple(merge_columns(() if starts_over else table.schema.fields, staged))),
                 choose_field=functools.partial(columns.choose_field, system=self._system),
                 on_special=self._keep_special_value,
-                overrides=overrides | ({self._context.scope.column: SCOPE_TYPE} if self._context.scope else {}),
+                overrides=overrides
+                | ({self._context.scope.column: get_scope_type(self._context.scope)} if self._context.scope else {}),
                 fixed=foreign,
                 key=key,
                 fold_case=str.lower,

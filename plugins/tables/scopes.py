@@ -1,13 +1,36 @@
 """Names the owner of a table that the scopes of a task share, and says why a scope cannot write into a table."""
 
+import hashlib
 import re
+from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Type
-from collect_node.plugin.context import Scope
+from collect_node.plugin.context import SITE, Scope
 from collect_node.plugin.remedies import Rerun
 
-SCOPE_TYPE = Type("text", length=63)
-"""The type of a scope's column. It takes precedence over the option `types`, and over the type of the values."""
+
+def get_scope_type(scope: Scope) -> Type:
+    """Return the type of a scope's column. It takes precedence over the option `types`, and over that of the values."""
+    return Type("text", length=63 if scope.column == SITE else 255)
+
+
+def is_scope_field(name: str, column: str) -> bool:
+    """Check whether a sink could take this name for the column of a scope."""
+    return name.strip().casefold() == column
+
+
+def add_scope_to_key(key: Sequence[str], column: str) -> tuple[str, ...]:
+    """Put the column of a scope first. Rows without a key stay without one."""
+    return (column, *(name for name in key if not is_scope_field(name, column))) if key else ()
+
+
+def hash_scope(value: str) -> str:
+    return hashlib.blake2b(value.encode(), digest_size=6).hexdigest()
+
+
+def make_scope_task_id(task: str, value: str) -> str:
+    """Return the id under which sinks know the records of one scope."""
+    return f"{task}-{hash_scope(value)}"
 
 
 def name_main_task(task: str) -> str:

@@ -218,6 +218,10 @@ class NameBinder:
             self._streams[stream] = StreamNames(self.spec, self._registry, stream, is_one_of_several=several)
         return self._streams[stream]
 
+    def add_earlier_names(self, names: BoundNames | None) -> None:
+        """Add to `Job.names`, before any name is bound."""
+        self._earlier = self._earlier.add(names)
+
     def take_alerts(self) -> list[str]:
         """Return the warnings about what was held back since the last call."""
         alerts = self._alerts

@@ -1,6 +1,7 @@
 """What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
 import functools
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
-from collect_node.plugin.context import SITE
+from collect_node.plugin.context import NO_SCOPE, SITE, TARGET, Scope
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
@@ -31,6 +32,7 @@ from node.spec.streams import (
 from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
+from plugins.tables.scopes import add_scope_to_key, name_main_task
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
@@ -80,6 +82,14 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def stream_label(self) -> str:
         return get_stream_label(self.spec.source, self.source_class)
+
+    @property
+    def scope(self) -> Scope:
+        """The part of the sinks to which the job is narrowed."""
+        job = self.job
+        if job.target:
+            return Scope(TARGET, job.target)
+        return Scope(SITE, job.site) if job.site else NO_SCOPE
 
     def bind_transforms(self, table: str | None = None) -> list[tuple[type[Transform], Any]]:
         """Return the class and the options of each transform. `table`: add those that `[streams]` has for it."""
@@ -163,8 +173,11 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Return the remedy of running the task again. The task of a site is run from the main mesh."""
         spec = self.spec
         tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
+        task = spec.name or (name_main_task(self.job.key.task) if self.job.target else self.job.key.task)
+        if self.job.target and action not in ("accept-new", "reload"):
+            return Rerun(action, f"{task}{tenant} --target {shlex.quote(self.job.target)}")
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
-        return Rerun(action, f"{spec.name or self.job.key.task}{tenant}", (stream,) if stream else (), at_site)
+        return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
 
     def get_sink_traits(self, index: int) -> SinkTraits:
         return self.registry.get_sink_traits(self.spec.sink[index])
@@ -181,7 +194,9 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
 
     def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
-        """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
+        """Return a key as this job's records have it. The column of a site or a target is added to both later."""
+        if self.job.target:
+            return [name for name in key if name != TARGET]
         return [] if [*key] == [SITE] and self.names_site_in_key(stream) else [*key]
 
     def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
@@ -217,6 +232,9 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
         job = self.job
         table = self.spec.sink[index]
+        key = table.get("key", ())
+        if job.target:
+            key = add_scope_to_key(key, TARGET)
         return SinkContext(
             task=job.key.task,
             run=job.sink_run,
@@ -224,7 +242,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             token=job.token,
             stream=self.stream,
             generation=job.generation,
-            key=self.name_site_key(key) if (key := table.get("key", ())) and self.writes_to_buffer else key,
+            key=self.name_site_key(key) if key and self.writes_to_buffer else key,
             mode=table.get("mode") or self._choose_default_mode(index),
             resume=self.checkpoints.encrypt(job.resume),
             replaces=self._should_replace(index),
@@ -241,6 +259,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Build the summary of the run that this sink is to publish."""
         job = self.job
         table = self.spec.sink[index]
+        key = table.get("key", ()) if table.get("mode") == "upsert" else ()
         return RunSummary(
             task=job.key.task,
             run=job.sink_run,
@@ -250,7 +269,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             complete=job.complete,
             replaces=self._should_replace(index),
             token=job.token,
-            key=table.get("key", ()) if table.get("mode") == "upsert" else (),
+            key=add_scope_to_key(key, TARGET) if job.target else key,
             bookmark=bookmark,
         )
 

@@ -84,7 +84,10 @@ class JobNotices:
         resolved: bool = False,
         fault: Fault = NO_FAULT,
     ) -> None:
-        """See `PluginContext.alert`."""
+        """See `PluginContext.alert`. Thousands of targets may have the same problem, so they only warn."""
+        if self._facts.job.target and not (critical or resolved or self._facts.captures_changes):
+            self.warn(text)
+            return
         end: AlertEnd = "next-run" if recurring else "timeout"
         await self.send_alert(text, "now" if resolved else end, critical=critical, fault=fault)
 

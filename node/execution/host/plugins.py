@@ -28,8 +28,8 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import ChangeContext, TableState
-from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, SITE, Budget, Scope
-from collect_node.plugin.data import SinkContent
+from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget
+from collect_node.plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -121,13 +121,20 @@ class JobPlugins:
     """The `Transform.new_fields` of the job's shard so far."""
     drain_job: Callable[[], None] = staticmethod(lambda: None)
     """Makes the job commit and stop. Set only for a shard with a remote sink."""
+    is_run_reading: Callable[[], Awaitable[bool]] | None = None
+    build_bookmark: Callable[[Checkpoint], Bookmark] | None = None
+    """Both are set only for a job that another job runs, in the place of a steward."""
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host, self.credentials.used)
         self.notices.hidden_cursors |= plugins.notices.hidden_cursors
         plugins.drain_job = self.drain_job
-        if job.key.task == self.notices.key.task:  # a comparison derives the plugins of another task
+        if is_same_target := job.target and job.target == self.facts.job.target:
+            plugins.notices.key = self.notices.key
+            plugins.budget = self.budget
+            plugins.is_run_reading = self.is_run_reading
+        if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives those of another task
             plugins._binder = self.binder
             plugins._sink_facts = self._sink_facts
             if plugins.facts.stream_name == self.facts.stream_name:
@@ -314,7 +321,7 @@ class JobPlugins:
             context,
             functions={name: folder for name, folder in context.functions.items() if name in named},
             known_fields=job.known,
-            run=job.sink_run,
+            run=self.notices.key.run if job.target else job.sink_run,
             load_time=began,
             hides_values=any(plugin.describe_names(options).hides for plugin, options in later),
             task_key=task_key,
@@ -463,7 +470,7 @@ class JobPlugins:
             programs=host.programs,
             functions=host.functions,
             shared=host.shared,
-            scope=Scope(SITE, self.facts.job.site) if self.facts.job.site else NO_SCOPE,
+            scope=self.facts.scope if self.facts.job.site or self.facts.job.target else NO_SCOPE,
             site=self.facts.job.site,
             count_changed_values=self.notices.count_changed_values,
             report_schema_change=self.notices.report_schema_change,
@@ -473,7 +480,7 @@ class JobPlugins:
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task
             ),
-            is_run_reading=functools.partial(_check_run_reading, host.ask, self.notices.key)
+            is_run_reading=(self.is_run_reading or functools.partial(_check_run_reading, host.ask, self.notices.key))
             if host.ask is not None and self.notices.key.kind in _PLANNED
             else None,
         )

@@ -108,8 +108,10 @@ class JobRun:
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
         self._started = self._host.monotonic()
-        timeout = None if self.job.key.kind == "serve" else plugins.facts.spec.limits.timeout
-        self._deadline = None if timeout is None else self._started + timeout
+        timeout = (
+            None if self.job.key.kind == "serve" or plugins.facts.spec.targets else plugins.facts.spec.limits.timeout
+        )
+        self.deadline = None if timeout is None else self._started + timeout
         self._step = ""
         self.ran_without_waiting = False
         """Set before the last report. True if a solo job ran from start to success within one turn, without waiting."""
@@ -154,10 +156,10 @@ class JobRun:
 
     def on_tick(self, now: float) -> None:
         """Enforce the time limit and report progress. Call it a few times a second. `now`: monotonic seconds."""
-        if self._deadline is not None and now > self._deadline:
+        if self.deadline is not None and now > self.deadline:
             if self.control.stop_reason is None:
                 self.control.request_stop(StopReason.TIMEOUT)
-            elif now > self._deadline + COMMIT_GRACE_SECONDS:
+            elif now > self.deadline + COMMIT_GRACE_SECONDS:
                 self.control.force_cancel()
         elif self._pipeline is not None:
             self._pipeline.on_tick(now)
@@ -165,6 +167,8 @@ class JobRun:
     async def _dispatch_job(self) -> dict[str, Any]:
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
+        if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish"):
+            return {**await load_extension("targets:job")(self.plugins, self.control, self._emit)}
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
         self._warn_of_plain_checkpoints()
@@ -327,9 +331,7 @@ class JobRun:
             await self._agree_on_cursor()
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
-        sinks = None
-        if publish and self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
-            sinks = DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
+        sinks = self._defer_sinks() if publish else None
         self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
         await pipeline.run()
         if not pipeline.done:
@@ -342,6 +344,11 @@ class JobRun:
             self.control.shielded = True  # do not stop half-way through publishing
             await self._publish_run(("0",), msgspec.structs.replace(progress.counts, written=progress.records))
         return {"state": "done"}
+
+    def _defer_sinks(self) -> DeferredSinks | None:
+        if self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
+            return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
+        return None
 
     async def _agree_on_cursor(self) -> None:
         """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
@@ -357,7 +364,7 @@ class JobRun:
         progress = self._pipeline.progress if self._pipeline else None
         await check_finished_run(FinishedRun(self.plugins, counts, progress))
         await self._create_verified_sinks()
-        end = Checkpoint(progress.position, None, progress.max_cursor) if progress else None
+        end = Checkpoint(progress.position, counts.written, progress.max_cursor) if progress else None
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"

@@ -401,7 +401,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     )
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
-    stream = _choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
+    stream = choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
     narrowed = streams.narrow_spec(spec, stream, facts.registry)
     warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
     if stream.mode != "incremental":
@@ -414,7 +414,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
 
 
-def _choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
+def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
     """Continue the generation of the stream, or begin one that is newer than any in its sinks."""
     job = facts.job
     refreshes = job.replaces and job.mode != "full"

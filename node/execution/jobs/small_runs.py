@@ -337,13 +337,14 @@ class DeferredSinks(ShardSinks):
         except CollectError:
             return False
         shard = plugins.facts.build_sink_context(0)
+        end = Checkpoint(to.position, records, to.max_cursor)
         return (sink.plugin.typed or stages_files(plugins.facts)) and await self._offer(
             RunCommit(
                 plugin=sink.plugin.context,
                 shard=shard,
                 batches=[sink.cipher.encrypt_batch(batch) for batch, _ in self._held or ()],
                 to=sink.cipher.encrypt_checkpoint(to),
-                run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, to)),
+                run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

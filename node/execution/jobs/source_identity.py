@@ -66,7 +66,7 @@ async def draft_bookmarks(
             rows=hash_parts(common, place, own_filter) if spec.sink[0].get("mode") == "upsert" else "",
             transforms=hash_parts(steps),
             places=(address, hash_parts(server.instance)),
-            is_hidden=await _may_reveal_values(stream, source),
+            is_hidden=await may_reveal_values(stream, source),
         )
     return drafts
 
@@ -96,7 +96,7 @@ def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
     return hashlib.pbkdf2_hmac("sha256", hash_parts(account).encode(), salt.encode(), _ITERATIONS).hex()
 
 
-async def _may_reveal_values(stream: JobPlugins, source: Source) -> bool:
+async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
     """Check whether the state of a stream may hold a hidden value. That of files and offsets has no values of rows."""
     facts = stream.facts
     spec = facts.task_spec

@@ -72,6 +72,8 @@ def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
 
 def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | None:
     """Build the bookmark of the job's run. `end`: that of its only shard, if this job has run it."""
+    if plugins.build_bookmark is not None:
+        return plugins.build_bookmark(end or Checkpoint())
     facts = plugins.facts
     job = facts.job
     if (draft := get_draft(job)) is None or job.past is None or not job.complete:
@@ -86,7 +88,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         places=draft.places,
     )
     if job.mode != "full":
-        state = replace(state, cursor=draft.cursor if end is None else _find_cursor(job, end), notes=draft.notes)
+        state = replace(state, cursor=draft.cursor if end is None else find_cursor(job, end), notes=draft.notes)
         if (cipher := create_mask_cipher(plugins)).encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
@@ -103,7 +105,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
     )
 
 
-def _find_cursor(job: Job, end: Checkpoint) -> Any:
+def find_cursor(job: Job, end: Checkpoint) -> Any:
     """Compute the cursor as the steward will, when it gets the report."""
     if job.since and job.since.field:
         return advance_cursor(job.cursor, [end.max_cursor])

@@ -29,6 +29,7 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.masks import get_mask_secret, list_mask_secrets
 from node.spec.streams import find_last_reset, list_all_transforms
 from plugins.changes.stops import MASK_KEY_CODE
+from plugins.tables.scopes import name_main_task
 
 _ITERATIONS = 100_000
 """Of PBKDF2 (RFC 8018): some tens of milliseconds, once in a process for each task and key."""
@@ -270,6 +271,7 @@ def _create_binding(facts: JobFacts, secret: str, key: str, run: str) -> KeyBind
 def _derive_salt(facts: JobFacts) -> str:
     """All sites of a task use its id in the main mesh, which can then compare their keys."""
     task = facts.spec.sink[0]["task"] if facts.writes_to_buffer else facts.job.key.task
+    task = name_main_task(task) if facts.job.target else task
     return hashlib.blake2b(task.encode(), digest_size=8).hexdigest()
 
 

@@ -186,8 +186,12 @@ class ShardProgress:
         ask = self._plugins.process_host.ask
         if ask is None or job.letters:
             return False
+        key = job.key
+        if job.target:  # the ledger knows only the job that runs all targets of the shard
+            key = self._plugins.notices.key
+            letters = [msgspec.structs.replace(letter, shard=f"{job.target}: {letter.shard}") for letter in letters]
         try:
-            await ask(StoreDeadLetters(job.key, job.token, job.sink_run, job.attempt, letters))
+            await ask(StoreDeadLetters(key, job.token, job.sink_run, job.attempt, letters))
         except UNENCODABLE as error:
             raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
         except Refused as refused:

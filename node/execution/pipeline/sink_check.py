@@ -496,7 +496,7 @@ def needs_fingerprint(facts: JobFacts, index: int) -> bool:
         is_replaced
         and facts.spec.sink[index].get("mode") != "replace"
         and facts.job.past is not None
-        and not facts.spec.steps
+        and not (facts.spec.steps or facts.job.target)
     )
 
 

@@ -34,7 +34,8 @@ class VersionFilter:
         self._plugins = plugins
         self._index = index
         self._field = field
-        self._key = plugins.facts.spec.sink[index]["key"]
+        key = plugins.facts.spec.sink[index]["key"]
+        self._key = plugins.facts.drop_site_field(key) if plugins.facts.scope else key
         self._stored_limit = parse_version(plugins.facts.job.cursor)
         """No row of an earlier run has a higher version."""
         self._newest: dict[Identity, ordering.SortKey] = {}

@@ -19,6 +19,7 @@ from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, 
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
+from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.transforming import TransformStage
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
@@ -35,6 +36,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         ErrorDocumentStage: may_replace_by_document(facts),
         TransformStage: needs_transforms(plugins),
         SampleStage: facts.spec.limit is not None,
+        ScopeStage: bool(job.target),
         BufferStage: facts.writes_to_buffer,
         SharedNamesStage: facts.captures_changes,
         MirrorStage: facts.captures_changes and not facts.writes_to_buffer,

@@ -13,6 +13,7 @@ from node.execution.pipeline.sink_check import read_hashed_history
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import ShardTransforms
 from node.execution.stages.filtered_rows import FilteredRows, follow_filtered_rows
+from node.execution.stages.scoping import add_scope
 from node.extensions import load_extension
 
 
@@ -66,5 +67,7 @@ class TransformStage(Stage):
         result, removal = await filtered.find_removals(batch, result, rejected, unique_keys)
         if removal is not None and self.plugins.facts.writes_to_buffer:
             removal = load_extension("buffer:fields")(removal, self.plugins)
+        elif removal is not None and self.plugins.facts.scope:
+            removal = add_scope(removal, self.plugins.facts.scope)
         await self.sinks.remove_rows(filtered.indexes, removal)
         return result

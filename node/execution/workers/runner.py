@@ -301,7 +301,7 @@ class Runner:
             if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins.facts):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
-                timeout = plugins.facts.spec.limits.timeout
+                timeout = None if plugins.facts.spec.targets else plugins.facts.spec.limits.timeout  # each has its own
                 entry.pooled = True
                 self._pool.submit_job(
                     job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
@@ -362,7 +362,7 @@ class Runner:
         spec = facts.spec
         registry = self._host.registry
         kind = facts.job.key.kind
-        if is_companion(spec) or facts.job.sink_nodes:
+        if is_companion(spec) or facts.job.sink_nodes or spec.targets:
             return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)

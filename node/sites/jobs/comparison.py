@@ -19,12 +19,12 @@ from node.execution.jobs.diff_subject import Subject
 from node.problems import Refused
 from node.remote.session_calls import AwaitSite, CloseSession
 from node.remote.streams import FrameReader, SessionEnd
-from node.sites.jobs.receiver import make_site_task_id
 from node.sites.jobs.rules import SiteRules, add_site, add_site_to_key, select_site_rows
 from node.sites.protocol import source_calls as calls
 from node.sites.protocol.deliveries import MAX_FRAME_BYTES
 from plugins.encoding.batches import decode_site_batch, encode_builtins
 from plugins.tables.definitions import may_be_composite
+from plugins.tables.scopes import make_scope_task_id
 from state.facts import StreamPlan
 
 JOIN_SECONDS = 90.0
@@ -125,7 +125,7 @@ class SiteRows(StreamRows):
         source = self._site.source
         run = source.run
         job = self.plugins.facts.job
-        key = replace(job.key, task=make_site_task_id(job.key.task, site))
+        key = replace(job.key, task=make_scope_task_id(job.key.task, site))
         section = self._site.spec.incremental
         cursor_field = section.field if section and run.task_mode == "incremental" else ""
         mode: Any = run.task_mode  # the rules have checked it

@@ -6,7 +6,6 @@ The receiver keeps no state. The identity in the sink names the site's newest ru
 
 import asyncio
 import contextlib
-import hashlib
 
 import msgspec
 from msgspec.structs import replace
@@ -47,6 +46,7 @@ from plugins.encoding.batches import decode_site_batch
 from plugins.options.masking import mask_text
 from plugins.records.json_batches import to_json_batch
 from plugins.registry import format_plugin_error
+from plugins.tables.scopes import make_scope_task_id
 from state.facts import StreamPlan
 
 MAX_UNCOMMITTED_WEIGHT = 512 << 20
@@ -71,11 +71,6 @@ class SiteIdentity(msgspec.Struct, frozen=True):
 
 class _SessionEnded(Exception):
     """The receiver has sent an answer after which the site must open a new session."""
-
-
-def make_site_task_id(task: str, site: str) -> str:
-    """Return the id under which sinks know the records of one site."""
-    return f"{task}-{hashlib.blake2b(site.encode(), digest_size=6).hexdigest()}"
 
 
 def _format_run(number: int) -> str:
@@ -174,7 +169,7 @@ class _ReceivedRun:
         self._rules = rules
         self._pacer = pacer
         stream = StreamPlan(run.stream, label=run.label) if run.stream else None
-        key = replace(job.key, task=make_site_task_id(job.key.task, job.site), run=_format_run(run.number))
+        key = replace(job.key, task=make_scope_task_id(job.key.task, job.site), run=_format_run(run.number))
         self._plugins = plugins.derive_plugins(
             replace(job, key=key, stream=stream, mode=run.task_mode, generation=run.generation)
         )

@@ -4,20 +4,20 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
-from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
-from collect_node.plugin.context import SITE, SOURCE_SITE
-from collect_node.plugin.tables import is_site_field
+from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
+from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
+from collect_node.plugin.context import SITE, SOURCE_SITE, Scope
 from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
+from node.execution.stages.scoping import add_scope
 from node.sites.protocol.deliveries import SiteRun
 from node.spec import streams
 from node.spec.effective import keeps_rows
-from plugins.encoding.batches import append_constant, select_by_text
+from plugins.encoding.batches import select_by_text
 from plugins.registry import PluginRegistry
+from plugins.tables.scopes import add_scope_to_key
 from plugins.traits import get_traits
 
-_SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
 _CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
 MAX_FIELDS = 20_000
 MAX_DEPTH = 100
@@ -25,31 +25,11 @@ MAX_DEPTH = 100
 
 
 def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
-    """Put `_site` first. Rows without a key stay without one."""
-    return (SITE, *(name for name in key if not is_site_field(name))) if key else ()
+    return add_scope_to_key(key, SITE)
 
 
 def add_site(batch: Batch, site: str) -> Batch:
-    """Return the batch with the site in each record, in its schema and in its key. The records are changed in place."""
-    records = batch.records
-    schema = batch.schema
-    if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
-        records = list(records)
-    if isinstance(records, Columns):
-        table = records.table.select([name for name in records.table.column_names if not is_site_field(name)])
-        records = Columns(append_constant(table, SITE, site))
-    else:
-        given = [name for name in _list_fields(records) if is_site_field(name)]
-        for record in records:
-            for name in given:
-                record.pop(name, None)
-            record[SITE] = site
-            if batch.change is not None and (previous := record.get(PREVIOUS_KEY)) is not None:
-                own = {name: value for name, value in previous.items() if not is_site_field(name)}
-                record[PREVIOUS_KEY] = {**own, SITE: site}
-    fields = [field for field in schema.fields if not is_site_field(field.name)]
-    declared = (*fields, _SITE_FIELD) if fields else ()
-    return replace(batch, records=records, schema=Schema(declared, add_site_to_key(schema.key)))
+    return add_scope(batch, Scope(SITE, site))
 
 
 def select_site_rows(batch: Batch, site: str) -> Batch:

@@ -239,11 +239,11 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             )
         self._scopes_store = None
         if context.scope and self._single_file:
-            self._path = f"{self._path.removesuffix(self._single_file)}{context.scope.value}/{self._single_file}"
+            self._path = f"{self._path.removesuffix(self._single_file)}{context.scope.folder}/{self._single_file}"
             folder = split_sink_path(self._path, self.format)[0]
         elif context.scope:
             self._scopes_store = await open_store(context, folder)
-            self._path = folder = f"{folder.rstrip('/')}/{context.scope.value}"
+            self._path = folder = f"{folder.rstrip('/')}/{context.scope.folder}"
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._partitions = Partitioner(self.options.partition) if self.options.partition else None

@@ -38,7 +38,7 @@ from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import SCOPE_TYPE
+from plugins.tables.scopes import get_scope_type
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -107,7 +107,7 @@ class TableFitter(SinkPart):
     def __post_init__(self) -> None:
         self._context = self.schemas.context
         self._overrides = {name: parse_type(word) for name, word in self._context.options.types.items()}
-        self._overrides |= {self.schemas.scope.column: SCOPE_TYPE} if self.schemas.scope else {}
+        self._overrides |= {self.schemas.scope.column: get_scope_type(self.schemas.scope)} if self.schemas.scope else {}
         self._compact = False
         """The database has refused a table because its rows were too wide."""
 

@@ -1,0 +1,23 @@
+"""Targets: one task that reads many places into one table. Each target is a scope of the sink.
+
+The plan of a run stores the list in the sink, and cuts it into ranges of digests. A shard does for each target of its
+range what a steward does for a task: it plans, reads and publishes each table, with the ordinary jobs. The mesh keeps
+only counts, so its state does not grow with the list.
+
+    model     the list and the status, as the sink stores them
+    scope     narrows a job to one target
+    planning  reads the list, and cuts it into shards
+    shards    runs the targets of a shard, retries them and reports
+    runs      one attempt at one target
+    tables    decides where each table of a target starts
+    states    what a published table passes on to its next run
+
+The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
+published. The status is only for people: no cursor depends on it.
+
+The engine reaches this package through `EXTENSIONS`; see `node.extensions`. May import `node.execution`.
+"""
+
+EXTENSIONS = {
+    "targets:job": "node.targets.shards:run_targets_job",
+}

@@ -1,0 +1,38 @@
+"""What a sink stores about each target, besides its rows and its cursors."""
+
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin.faults import Fault
+from node.spec.targets import Target
+
+
+class ListedTarget(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An entry of the stored list. `listed_ms`: when it first appeared. `is_missing`: it has left the list."""
+
+    target: Target
+    listed_ms: int = 0
+    is_missing: bool = False
+
+
+class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The outcome of the last run of a target. A single table has the name "".
+
+    Attributes:
+        run, attempt_ms: That run, and when it began.
+        success_ms: When the last run began that has published all its tables.
+        rows: Those that the last run has written.
+        cursors: By table. A cursor that the task hides is left out.
+        tables: Each table that it may have written -> its `StreamPlan.label`.
+
+    """
+
+    run: str = ""
+    success_ms: int = 0
+    attempt_ms: int = 0
+    rows: int = 0
+    cursors: dict[str, Any] = {}
+    tables: dict[str, str] = {}
+    error: str = ""
+    fault: Fault | None = None

@@ -1,0 +1,80 @@
+"""Reads the list of targets for a run, stores what has changed, and cuts the list into shards."""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, ShardPlan
+from node.core.protocol.jobs import JobCounts
+from node.execution.host.binding import suggest_name
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.target_list import read_targets
+from node.spec.targets import Target
+from node.targets.model import ListedTarget
+from node.targets.scope import TARGETS_PER_NODE
+from node.targets.store import TargetStore
+from plugins.tables.scopes import hash_scope
+
+MAX_SHARDS = 64
+TARGETS_PER_SHARD = 8
+"""The targets that a shard runs at once by default. With fewer, a few slow ones would hold up the rest of it."""
+
+
+async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
+    """Return the targets, and the error for which they are those of the previous list. Raises it if there is none."""
+    store = TargetStore(plugins)
+    stored = {listed.target.id: listed for listed, _ in await store.read_targets()}
+    try:
+        targets = await read_targets(plugins)
+    except Exception as error:
+        if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
+            raise
+        return previous, build_failure_fields(error, "", plugins)["error"]
+    entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
+    now_ms = int(plugins.process_host.clock() * 1000)
+    for target in targets:
+        entries[target.id] = ListedTarget(target, stored[target.id].listed_ms if target.id in stored else now_ms)
+    if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
+        await store.write_list(changed)
+    return targets, ""
+
+
+async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
+    """Return the fields of the report. The `snapshot` of the first shard is the error of the list, if it has one."""
+    job = plugins.facts.job
+    targets, list_error = await refresh_list(plugins)
+    ids = {target.id for target in targets}
+    if unknown := [name for name in job.targets if name not in ids]:
+        raise Permanent(f"the list has no target {unknown[0]!r}; {suggest_name(unknown[0], ids)}", code="target")
+    shards = cut_shards(sorted(map(hash_scope, job.targets or ids)), _count_shards(plugins.facts))
+    if list_error:
+        plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
+        shards[0] = replace(shards[0], snapshot=list_error)
+    return {"state": "planned", "plans": tuple(shards), "counts": JobCounts(warnings=plugins.notices.pending.warnings)}
+
+
+def _count_shards(facts: JobFacts) -> int:
+    """Each shard gets an equal share of `limits.concurrency`, so choose a number that leaves little of it unused."""
+    limits = facts.spec.limits
+    nodes = max(1, int(facts.job.hints.get("nodes", 1)))
+    most = min(limits.shards or nodes * TARGETS_PER_NODE // TARGETS_PER_SHARD, MAX_SHARDS)
+    if limits.shards or not (concurrency := limits.concurrency):
+        return most
+    most = min(most, math.ceil(2 * concurrency / TARGETS_PER_SHARD))
+    return max(count for count in range(1, most + 1) if concurrency % count <= concurrency // 10)
+
+
+def cut_shards(digests: Sequence[str], count: int) -> list[ShardPlan]:
+    """Cut all possible digests into ranges that have equally many of these sorted ones. A key is "LOW-HIGH"."""
+    count = min(count, len(digests))
+    offsets = [len(digests) * number // count for number in range(count + 1)]
+    bounds = ["0", *digests[1:], "g"]
+    return [
+        ShardPlan(key=f"{bounds[start]}-{bounds[end]}", start=0, end=end - start, weight=end - start)
+        for start, end in itertools.pairwise(offsets)
+    ]

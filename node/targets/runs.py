@@ -1,0 +1,306 @@
+"""Makes one attempt at one target, as a sequence of ordinary jobs.
+
+A table with a single shard takes one job, and if it is small, it shares its commit with other targets. Before any other
+commit, the plan is stored in the sink, because the positions mean nothing without it; see `agree_on_plan`.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Checkpoint, Retryable, Verifiable
+from collect_node.plugin.ordering import advance_cursor
+from node.core.protocol.jobs import (
+    FixedPlan,
+    Job,
+    JobCounts,
+    JobReport,
+    explain_missing_cursor,
+    explain_unusable_run,
+    hash_position,
+)
+from node.core.scheduling.retries import is_outage
+from node.execution.host.loop import StopReason
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import JobRun, build_failure_fields, build_report
+from node.execution.jobs.planning import agree_on_plan
+from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
+from node.execution.pipeline.mask_keys import bind_run_keys
+from node.execution.pipeline.sink_check import verify_sink
+from node.spec.masks import hides_cursor
+from node.spec.targets import Target
+from node.targets.model import TargetStatus
+from node.targets.scope import enter_target
+from node.targets.states import TableState
+from node.targets.tables import PlannedTable, TablePlanner
+from plugins.capabilities import RunCommit, require_capability
+from state.facts import BoundNames, Totals
+
+STALL_TIMEOUT = 900.0
+"""Seconds without a batch after which a target fails, if the task has no timeout. The next run waits for this one."""
+MAX_SHOWN_CURSOR_BYTES = 200
+_OTHER_PLAN = "other-plan"
+
+
+async def _agree_on_plan(table: PlannedTable) -> bool:
+    """Give the table the plan that the sink has got first. Returns whether that is its own."""
+    own = table.plan
+    assert own is not None
+    async with table.plugins.open_sink(0) as sink:
+        await verify_sink(table.plugins, 0, require_capability(sink, Verifiable))
+        table.plan = await agree_on_plan(table.plugins.facts, 0, sink, own)
+    bind_run_keys(table.plugins)
+    return table.plan is own
+
+
+class _UnplannedSinks(DeferredSinks):
+    """The sink of a table whose plan is not stored yet."""
+
+    def __init__(self, plugins: JobPlugins, table: PlannedTable) -> None:
+        super().__init__(plugins, self._queue_with_plan)
+        self._table = table
+
+    async def _queue_with_plan(self, commit: RunCommit) -> bool:
+        plan = self._facts.checkpoints.encrypt(msgspec.to_builtins(self._table.plan))
+        return await queue_commit(self._facts, dataclasses.replace(commit, build_plan=lambda: plan))
+
+    async def _open_sink(self, index: int) -> None:
+        if not await _agree_on_plan(self._table):
+            raise Retryable("another attempt has planned the table", code=_OTHER_PLAN)
+        await super()._open_sink(index)
+
+
+class _TargetJob(JobRun):
+    """A job of a target. It runs its `call` if it has one. `table`: its plan is not stored yet."""
+
+    call: Callable[[], Awaitable[object]] | None = None
+    name_step: Callable[[], str]
+    table: PlannedTable | None = None
+
+    async def _dispatch_job(self) -> dict[str, Any]:
+        if self.call is None:
+            return await super()._dispatch_job()
+        try:
+            await self.control.wait_interruptibly(self.call)
+        finally:
+            self._step = self.name_step()
+        return self._describe_early_stop() if self.control.stop_reason else {"state": "done"}
+
+    def _defer_sinks(self) -> DeferredSinks | None:
+        if self.table is not None:
+            return _UnplannedSinks(self.plugins, self.table)
+        return None if self.job.plan else super()._defer_sinks()
+
+    async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
+        if self._pipeline and _may_have_letters(self.plugins, counts.written - self._pipeline.progress.counts.written):
+            counts = replace(counts, dead=counts.dead or 1)
+        await super()._publish_run(shards, counts)
+
+    async def _take_over_copy(self, codes: Sequence[str]) -> None:
+        """A target finds the cursor of a command by itself."""
+
+    def _describe_early_stop(self) -> dict[str, Any]:
+        if self.control.stop_reason is not StopReason.TIMEOUT or self.plugins.facts.spec.limits.timeout:
+            return super()._describe_early_stop()
+        error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
+        return {"state": "failed", "code": "timeout", "error": error}
+
+
+class _JobEnded(Exception):
+    """A job has failed or was stopped."""
+
+    def __init__(self, report: JobReport) -> None:
+        self.report = report
+
+
+class TargetRun:
+    """One attempt at one target. `task`: the plugins of the shard. `dead_budget`: see `Job`.
+
+    Afterwards, `status` has its tables and rows, and `failures` the last reports of the tables that are not published.
+    """
+
+    def __init__(
+        self, task: JobPlugins, target: Target, status: TargetStatus, *, attempt: int, dead_budget: int
+    ) -> None:
+        self.target = target
+        self.status = replace(status, rows=0)
+        self.attempt = attempt
+        self.totals = Totals()
+        self.progress = JobCounts()
+        """The counts of the job that is running, which `totals` lacks."""
+        self.failures: list[JobReport] = []
+        self._task = task
+        self._dead_budget = dead_budget
+        self._timeout = task.facts.spec.limits.timeout
+        self._deadline = task.process_host.monotonic() + (self._timeout or STALL_TIMEOUT)
+        self._job: _TargetJob | None = None
+        self._report = build_report(task.facts.job, "progress")
+        self._stop_reason: StopReason | None = None
+        self._has_ended = False
+
+    def on_tick(self, now: float, stop_reason: StopReason | None) -> None:
+        if self._job is not None:
+            if stop_reason and stop_reason is not self._stop_reason:
+                self._job.control.request_stop(stop_reason)
+            self._job.deadline = self._deadline
+            self._job.on_tick(now)
+        self._stop_reason = stop_reason
+
+    async def run(self) -> None:
+        try:
+            if await self._run_tables(may_continue=not self.status.fault or is_outage(self.status.fault.code)):
+                await self._run_tables(may_continue=False)
+        except _JobEnded as ended:
+            self.failures.append(ended.report)
+        except Exception as error:  # noqa: BLE001 -- the other targets continue
+            self.failures.append(build_report(self._task.facts.job, **build_failure_fields(error, "", self._task)))
+        finally:
+            self._has_ended = True
+
+    async def _is_reading(self) -> bool:
+        return not self._has_ended
+
+    async def _run_tables(self, *, may_continue: bool) -> bool:
+        """Returns whether a table has only completed an earlier run, and must be read again for its newer rows."""
+        plugins = enter_target(self._task, self.target, attempt=self.attempt, dead_budget=self._dead_budget)
+        plugins.is_run_reading = self._is_reading
+        planner = TablePlanner(self._task.facts, plugins, may_continue=may_continue)
+        is_first_pass = not self.status.rows
+        await self._run_call(plugins, planner.plan_tables, lambda: planner.step)
+        for state in planner.finished if is_first_pass else ():
+            self._record_table(plugins, state)
+        for stream in planner.failed:
+            failure = build_report(plugins.facts.job, "failed", error=stream.error, fault=stream.fault, retryable=False)
+            self._record_failure(stream.name, failure)
+        for table in planner.tables:
+            stream = table.state.stream.plan
+            self.status = replace(self.status, tables=self.status.tables | {stream.name: stream.label})
+            try:
+                self._record_table(plugins, table.advance_state(await self._copy_table(table)))
+            except _JobEnded as ended:
+                self._record_failure(stream.name, ended.report)
+        found = plugins.binder.found
+        names = BoundNames(found.columns, held_back=found.held_back) or None  # the others must match in each target
+        self.totals = self.totals.add(Totals(warnings=plugins.notices.pending.warnings, names=names))
+        return not (self.failures or all(table.state.stream.run for table in planner.tables))
+
+    def _record_failure(self, name: str, report: JobReport) -> None:
+        self.failures.append(replace(report, error=f"table {name}: {report.error}") if name else report)
+
+    def _record_table(self, plugins: JobPlugins, state: TableState) -> None:
+        status = self.status
+        stream = state.stream.plan
+        cursor = state.stream.cursor
+        is_shown = cursor is not None and len(msgspec.json.encode(cursor)) <= MAX_SHOWN_CURSOR_BYTES
+        cursors = {name: value for name, value in status.cursors.items() if name != stream.name}
+        if is_shown and not hides_cursor(plugins.facts.task_spec, stream.name):
+            cursors[stream.name] = cursor
+        tables = status.tables | {stream.name: stream.label}
+        self.status = replace(status, rows=status.rows + state.rows, cursors=cursors, tables=tables)
+
+    async def _copy_table(self, table: PlannedTable) -> Checkpoint:
+        """Read and publish a table, and return where it has ended. Raises _JobEnded."""
+        facts = table.plugins.facts
+        if table.plan and len(table.plan.shards) == 1 and not facts.job.origin and may_commit_at_once(facts):
+            try:
+                return await self._run_solo(table, is_unplanned=True)
+            except _JobEnded as ended:
+                if ended.report.code != _OTHER_PLAN:
+                    raise
+        elif table.plan:
+            await self._run_call(
+                table.plugins, functools.partial(_agree_on_plan, table), lambda: f"sink {facts.names[1]}"
+            )
+        if table.plan and len(table.plan.shards) != 1:
+            return await self._run_shards(table, table.plan)
+        return await self._run_solo(table, is_unplanned=False)
+
+    async def _run_solo(self, table: PlannedTable, *, is_unplanned: bool) -> Checkpoint:
+        job = self._create_job(table.plugins.derive_plugins(_build_shard_job(table, 0)))
+        job.plugins.build_bookmark = table.build_bookmark
+        job.table = table if is_unplanned else None
+        report = await self._run_job(job)
+        return Checkpoint(report.position, _count_rows(report), report.max_cursor)
+
+    async def _run_shards(self, table: PlannedTable, plan: FixedPlan) -> Checkpoint:
+        whole = table.plugins.facts.job
+        reports = []
+        for index in range(len(plan.shards)):
+            job = replace(
+                _build_shard_job(table, index), key=replace(whole.key, kind="shard", shard=str(index)), past=None
+            )
+            reports.append(await self._run_job(self._create_job(table.plugins.derive_plugins(job))))
+        totals = functools.reduce(Totals.add, map(_to_totals, reports), Totals())
+        rows = sum(map(_count_rows, reports))
+        end = Checkpoint(None, rows, advance_cursor(None, [report.max_cursor for report in reports]))
+        blocker = explain_unusable_run(totals.read or rows, rows, totals.drops, min_records=whole.min_records)
+        if blocker := blocker or explain_missing_cursor(whole.since, end.max_cursor, rows):
+            raise _JobEnded(build_report(whole, "failed", error=blocker, code="nothing-usable", retryable=False))
+        job = replace(
+            whole,
+            key=replace(whole.key, kind="publish", shard=""),
+            shards=tuple(report.key.shard for report in reports),
+            positions=tuple(hash_position(report.position) for report in reports),
+            records=rows,
+            dead=totals.dead or any(_may_have_letters(table.plugins, report.initial_records) for report in reports),
+            skipped=totals.skipped,
+        )
+        publish = self._create_job(table.plugins.derive_plugins(job))
+        publish.plugins.build_bookmark = lambda _: table.build_bookmark(end)
+        await self._run_job(publish)
+        return end
+
+    def _create_job(self, plugins: JobPlugins) -> _TargetJob:
+        return _TargetJob(plugins, plugins.process_host, self._on_report)
+
+    async def _run_call(
+        self, plugins: JobPlugins, call: Callable[[], Awaitable[object]], name_step: Callable[[], str]
+    ) -> None:
+        job = self._create_job(plugins)
+        job.call = call
+        job.name_step = name_step
+        await self._run_job(job)
+
+    async def _run_job(self, job: _TargetJob) -> JobReport:
+        """Raises _JobEnded unless it succeeds."""
+        if self._stop_reason is not None:
+            raise _JobEnded(build_report(job.job, "stopped"))
+        self._job = job
+        await job.run()
+        self._job = None
+        self.progress = JobCounts()
+        self.totals = self.totals.add(_to_totals(self._report))
+        if self._report.state != "done":
+            raise _JobEnded(self._report)
+        return self._report
+
+    def _on_report(self, report: JobReport) -> None:
+        if not self._timeout and (report.state == "done" or report.reached not in (None, self._report.reached)):
+            self._deadline = self._task.process_host.monotonic() + STALL_TIMEOUT
+        self._report = report
+        self.progress = report.counts
+
+
+def _build_shard_job(table: PlannedTable, index: int) -> Job:
+    job = table.plugins.facts.job
+    if (plan := table.plan) is None:
+        return job
+    return replace(job, plan=plan.shards[index], schema=plan.schema, since=plan.since, notes={})
+
+
+def _may_have_letters(plugins: JobPlugins, earlier_rows: int | None) -> bool:
+    """Check whether an earlier attempt may have rejected rows. A sweep must not take these for deleted."""
+    errors = plugins.facts.spec.errors
+    return bool(earlier_rows) and errors.dead_letters and plugins.facts.job.dead_budget < errors.max
+
+
+def _count_rows(report: JobReport) -> int:
+    return (report.initial_records or 0) + report.counts.written
+
+
+def _to_totals(report: JobReport) -> Totals:
+    return replace(Totals(*msgspec.structs.astuple(report.counts)), names=None)

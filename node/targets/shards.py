@@ -1,0 +1,208 @@
+"""Runs the targets of one shard, several at once, and reports their sums.
+
+A failure of a target is never one of the shard. Retries queue last, and so do the targets that have failed before. A
+node that takes the shard over skips the targets that the run has published.
+"""
+
+import asyncio
+import heapq
+import random
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin.faults import Fault
+from node.core.protocol.jobs import CONCURRENCY_HINT, JobCounts, JobReport
+from node.core.scheduling.timing import compute_retry_delay
+from node.execution.host.loop import JobControl, StopReason
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import build_report
+from node.targets.model import ListedTarget, TargetStatus
+from node.targets.planning import TARGETS_PER_SHARD, plan_targets
+from node.targets.runs import TargetRun
+from node.targets.store import TargetStore
+from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
+
+DEFAULT_ATTEMPTS = 3
+TICK_INTERVAL = 0.25
+"""Seconds between two checks of the timeouts, and of whether the shard must stop."""
+MAX_WARNINGS = 5
+MAX_ERROR_LENGTH = 500
+"""The limits of what a shard reports, because every replica stores it."""
+
+
+async def run_targets_job(
+    plugins: JobPlugins, control: JobControl, emit: Callable[[JobReport], None]
+) -> dict[str, Any]:
+    """Carry out a job of a run with targets, and return the fields of its last report."""
+    match plugins.facts.job.key.kind:
+        case "plan":
+            return await control.wait_interruptibly(lambda: plan_targets(plugins)) or {"state": "stopped"}
+        case "shard":
+            return await TargetShard(plugins, control, emit).run()
+        case _:  # each target was published by itself
+            return {"state": "done"}
+
+
+class TargetShard:
+    """The targets whose digests are in the range of one shard."""
+
+    def __init__(self, plugins: JobPlugins, control: JobControl, emit: Callable[[JobReport], None]) -> None:
+        self._plugins = plugins
+        self._job = plugins.facts.job
+        self._control = control
+        self._emit = emit
+        self._now = plugins.process_host.monotonic
+        self._random = random.Random()
+        self._store = TargetStore(plugins)
+        self._listed: dict[str, ListedTarget] = {}
+        self._statuses: dict[str, TargetStatus] = {}
+        self._unsaved: dict[str, TargetStatus] = {}
+        self._queue = deque[tuple[str, int]]()
+        """The id of each target that waits, and the number of its attempt."""
+        self._retries: list[tuple[float, str, int]] = []
+        self._throttled_since: dict[str, float] = {}
+        self._running: dict[asyncio.Task[None], TargetRun] = {}
+        self._warnings: dict[str, tuple[str, int]] = {}
+        """A text -> the first target that had it, and the number of the others."""
+        self._totals = Totals()
+        self._ended = 0
+
+    async def run(self) -> dict[str, Any]:
+        await self._queue_targets()
+        self._control.shielded = True  # the loop passes a request to stop on to the targets
+        saving = asyncio.create_task(self._save_statuses())
+        reported_at = 0.0
+        try:
+            while self._running or ((self._queue or self._retries) and not self._control.stop_reason):
+                self._start_targets()
+                await self._await_targets(self._control.stop_reason)
+                if saving.done() and self._now() - reported_at >= self._plugins.process_host.cadence.report_seconds:
+                    saving.result()
+                    saving = asyncio.create_task(self._save_statuses())
+                    reported_at = self._now()
+                    self._emit(build_report(self._job, "progress", **self._build_fields(None)))
+        finally:
+            while self._running:
+                await self._await_targets(StopReason.STOP)
+            await saving
+        await self._save_statuses()
+        return {
+            "state": "stopped" if self._queue or self._retries else "done",
+            **self._build_fields(self._count_targets()),
+        }
+
+    async def _queue_targets(self) -> None:
+        job = self._job
+        stored = await self._store.read_targets(*job.key.shard.split("-"))
+        for listed, status in sorted(stored, key=lambda entry: bool(entry[1].error)):
+            name = listed.target.id
+            self._listed[name] = listed
+            self._statuses[name] = status
+            if listed.is_missing or (job.targets and name not in job.targets):
+                continue
+            if (status.run, status.success_ms) == (job.key.run, job.load_ms):
+                self._count_end(status)
+            else:
+                self._queue.append((name, 1))
+
+    def _start_targets(self) -> None:
+        while self._retries and self._retries[0][0] <= self._now():
+            self._queue.append(heapq.heappop(self._retries)[1:])
+        places = 0 if self._control.stop_reason else self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
+        while self._queue and len(self._running) < places:
+            name, attempt = self._queue.popleft()
+            budget = max(0, self._job.dead_budget - self._totals.dead)
+            run = TargetRun(
+                self._plugins, self._listed[name].target, self._statuses[name], attempt=attempt, dead_budget=budget
+            )
+            self._running[asyncio.create_task(run.run())] = run
+
+    async def _await_targets(self, stop_reason: StopReason | None) -> None:
+        """Wait until a target ends, or for one tick."""
+        if not self._running:
+            await asyncio.sleep(TICK_INTERVAL)
+            return
+        for run in self._running.values():
+            run.on_tick(self._now(), stop_reason)
+        ended, _ = await asyncio.wait(self._running, timeout=TICK_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+        for task in ended:
+            run = self._running.pop(task)
+            task.result()
+            self._record_attempt(run)
+
+    def _record_attempt(self, run: TargetRun) -> None:
+        name = run.target.id
+        self._totals = self._totals.add(replace(run.totals, written=0, warnings=()))
+        for text in run.totals.warnings:
+            if text in self._warnings or len(self._warnings) < MAX_WARNINGS:
+                first, others = self._warnings.get(text, (name, 0))
+                self._warnings[text] = first, others + (first != name)
+        status = replace(run.status, run=self._job.key.run, attempt_ms=self._job.load_ms)
+        if any(failure.state == "stopped" for failure in run.failures):
+            self._queue.append((name, run.attempt))
+            return
+        if run.failures:
+            failure = run.failures[0]
+            status = replace(status, error=failure.error, fault=failure.fault or Fault(code=failure.code))
+        else:
+            status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
+        self._statuses[name] = self._unsaved[name] = status
+        if not any(self._schedule_retry(run, failure) for failure in run.failures):
+            self._count_end(status)
+
+    def _schedule_retry(self, run: TargetRun, failure: JobReport) -> bool:
+        """A source that only asks to wait uses up no attempt."""
+        retry = self._plugins.facts.spec.retry
+        name = run.target.id
+        now = self._now()
+        if is_throttled := failure.give_up_after is not None:
+            since = self._throttled_since[name] = now if run.totals.written else self._throttled_since.get(name, now)
+            may_retry = now + (failure.after or 0) - since < (failure.give_up_after or 0)
+        else:
+            may_retry = failure.retryable and run.attempt < (retry.attempts or DEFAULT_ATTEMPTS)
+        if may_retry:
+            delay = compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
+            heapq.heappush(self._retries, (now + delay, name, run.attempt + (not is_throttled)))
+        return may_retry
+
+    def _count_end(self, status: TargetStatus) -> None:
+        self._ended += 1
+        self._totals = replace(self._totals, written=self._totals.written + status.rows)
+
+    async def _save_statuses(self) -> None:
+        if unsaved := self._unsaved:
+            self._unsaved = {}
+            await self._store.write_statuses(unsaved)
+
+    def _count_targets(self) -> TargetTotals:
+        """The errors of this run come first."""
+        listed = {name: self._statuses[name] for name, entry in self._listed.items() if not entry.is_missing}
+        failed = sorted((-status.attempt_ms, name) for name, status in listed.items() if status.error)
+        return TargetTotals(
+            listed=len(listed),
+            succeeded=sum(bool(status.success_ms and not status.error) for status in listed.values()),
+            failed=len(failed),
+            missing=len(self._listed) - len(listed),
+            oldest_success_ms=min(
+                (status.success_ms or self._listed[name].listed_ms for name, status in listed.items()), default=0
+            ),
+            errors=tuple(
+                (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault)
+                for _, name in failed[:MAX_TARGET_ERRORS]
+            ),
+            list_error=(self._job.plan and self._job.plan.snapshot) or "",
+        )
+
+    def _build_fields(self, targets: TargetTotals | None) -> dict[str, Any]:
+        """`written` includes the targets of earlier attempts at the shard."""
+        warnings = tuple(
+            f"target {name}{f' and {others:,} more' if others else ''}: {text}"
+            for text, (name, others) in self._warnings.items()
+        )
+        read = self._totals.read + sum(run.totals.read + run.progress.read for run in self._running.values())
+        totals = replace(self._totals, read=read, warnings=warnings, targets=targets)
+        return {"counts": JobCounts(*msgspec.structs.astuple(totals)), "initial_records": 0, "reached": self._ended}

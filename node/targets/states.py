@@ -1,0 +1,78 @@
+"""Keeps what one table of a target passes on to its next run, as a bookmark in the sink.
+
+Invariant: the state changes only in the atomic step that publishes the rows, and only if it is still the one from which
+the run began. So a run that is repeated, by any node, finds out from the sink whether it is published.
+"""
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, SinkHistory
+from collect_node.plugin.bookmarks import decode_bookmarks
+from collect_node.plugin.data import Bookmark
+from node.execution.host.checkpoints import CheckpointCipher
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import create_mask_cipher
+from node.execution.pipeline.sink_check import read_sink_history
+from state.facts import BoundNames, StreamState
+
+_SOURCE = "target"
+"""The `Bookmark.source`. A scope has only one."""
+
+
+class TableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of one table of one target.
+
+    Attributes:
+        stream: What a steward would keep. Its `run` names the task's run that needs nothing more from the table.
+        rows: Those that this run has written.
+        template, address: Digests of the source, before and after the values of the target were filled in.
+        names: What the names of the task have matched in this target.
+        sealed: The cursor and the source state, if they are encrypted. After reading: their key is gone.
+
+    """
+
+    stream: StreamState
+    rows: int = 0
+    template: str = ""
+    address: str = ""
+    names: BoundNames | None = None
+    sealed: Any = None
+
+
+async def read_table_state(plugins: JobPlugins) -> TableState | None:
+    """`plugins`: narrowed to a target and to its table. Returns None if no run has published that table."""
+    return decode_table_state(plugins, await read_sink_history(plugins, 0))
+
+
+def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TableState | None:
+    if (bookmark := decode_bookmarks(history.bookmarks).get(_SOURCE)) is None:
+        return None
+    state = msgspec.json.decode(bookmark.state, type=TableState)
+    if state.sealed is None:
+        return state
+    try:
+        cursor, notes = _choose_cipher(plugins).decrypt(state.sealed)
+    except Permanent:
+        return state
+    return replace(state, stream=replace(state.stream, cursor=cursor, source_state=notes), sealed=None)
+
+
+def encode_table_state(plugins: JobPlugins, state: TableState, *, is_hidden: bool) -> Bookmark:
+    """Return the bookmark of the job's run. `is_hidden`: the state may hold a value that the task hides."""
+    job = plugins.facts.job
+    assert job.past is not None
+    if is_hidden:
+        sealed = _choose_cipher(plugins).encrypt([state.stream.cursor, state.stream.source_state])
+        state = replace(state, stream=replace(state.stream, cursor=None, source_state={}), sealed=sealed)
+    text = msgspec.json.encode(state).decode()
+    return Bookmark(source=_SOURCE, run=job.sink_run, generation=job.generation, after=job.past.last_run, state=text)
+
+
+def _choose_cipher(plugins: JobPlugins) -> CheckpointCipher:
+    """The next call of a command may have another checkpoint key, but it has the same mask key."""
+    if plugins.facts.job.fingerprints and (cipher := create_mask_cipher(plugins)).encrypts:
+        return cipher
+    return plugins.facts.checkpoints

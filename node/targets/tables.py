@@ -1,0 +1,246 @@
+"""Plans the tables of one target: decides from their state in the sink where each starts, as a steward would.
+
+In the sink, the id of a run is the time at which it began, so that the calls of a command need no shared state. It ends
+with a digest of what its positions depend on. An interrupted incremental run with the same digest is continued.
+"""
+
+import functools
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source
+from collect_node.plugin.data import Bookmark
+from collect_node.plugin.runs import build_superseded_error
+from node.core.protocol.jobs import FixedPlan, Job
+from node.core.protocol.streams import narrow_job
+from node.execution.checks.shared_names import bind_sampled_names
+from node.execution.host.facts import JobFacts
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs import planning
+from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.source_identity import may_reveal_values
+from node.execution.pipeline.bookmarks import find_cursor, hash_parts, select_names
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms, read_sink_history
+from node.spec.connections import extract_identity
+from node.spec.effective import compute_lower_bound, drop_operational_options
+from node.spec.schedule import format_run_instant
+from node.spec.streams import merge_stream_rules
+from node.targets.states import TableState, decode_table_state, encode_table_state
+from state.facts import BoundNames, StreamPlan, StreamState
+
+
+@dataclass(kw_only=True)
+class PlannedTable:
+    """A table that is ready to be read. `plan`: None if its source has no shards. `state`: before the run."""
+
+    plugins: JobPlugins
+    plan: FixedPlan | None
+    state: TableState
+    is_hidden: bool
+
+    def advance_state(self, end: Checkpoint) -> TableState:
+        """Return the state after a run that has ended here."""
+        job = self.plugins.facts.job
+        before = self.state.stream
+        rows = end.committed_records or 0
+        stream = replace(
+            before,
+            published=job.sink_run,
+            published_with_records=job.sink_run if rows else before.published_with_records,
+        )
+        if job.mode != "full":
+            cursor = find_cursor(job, end) if job.since or not self.plan else None
+            stream = replace(stream, cursor=cursor, source_state=job.notes | (self.plan.notes if self.plan else {}))
+        names = (job.names or BoundNames()).add(self.plugins.binder.found)
+        names = BoundNames(names.columns if job.fingerprints else {}, names.bound)  # a mesh has the columns
+        return replace(self.state, stream=stream, rows=rows, names=select_names(names, stream.plan.name) or None)
+
+    def build_bookmark(self, end: Checkpoint) -> Bookmark:
+        return encode_table_state(self.plugins, self.advance_state(end), is_hidden=self.is_hidden)
+
+
+class TablePlanner(planning.RunPlanner):
+    """The planner of one target. `may_continue`: its last error does not rule out the plan of an earlier run.
+
+    Each table ends up in `tables`, in `finished` if the run has published it already, or in `failed`.
+    """
+
+    def __init__(self, task: JobFacts, plugins: JobPlugins, *, may_continue: bool) -> None:
+        super().__init__(plugins, JobControl(), functools.partial(build_failure_fields, plugins=plugins))
+        assert task.job.past is not None
+        self._past = task.job.past
+        self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
+        self._template = _hash_source(task)
+        self._address = _hash_source(plugins.facts)
+        self._may_continue = may_continue
+        self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TableState | None]] = {}
+        self.tables: list[PlannedTable] = []
+        self.finished: list[TableState] = []
+        self.failed: list[StreamPlan] = []
+
+    async def plan_tables(self) -> None:
+        async with self._plugins.open_source() as source:
+            if not planning.collects_several_streams(self._facts, source):
+                await self._read_states({"": ""})
+                await self._bind_combined_streams(source)
+                await self._plan_table(source, self._choose_only_stream(source))
+                return
+            await self._read_states(planning.assign_stream_labels(self._plugins, await source.list_streams()))
+            chosen = await self.choose_streams(source)
+            self._hints["full_streams"] = sum(stream.mode == "full" and not stream.status for stream in chosen)
+            self.failed += [stream for stream in chosen if stream.status == "failed"]
+            for stream in (stream for stream in chosen if not stream.status):
+                try:
+                    await self._plan_table(source, stream)
+                except Exception as error:  # noqa: BLE001 -- the other tables continue
+                    self.failed.append(self._mark_stream_failed(stream, error))
+
+    async def _read_states(self, labels: dict[str, str]) -> None:
+        """Give the job what the sink knows about these tables."""
+        job = self._facts.job
+        states = {}
+        self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
+        for name, label in labels.items():
+            if merge_stream_rules(self._facts.spec, name).skip:
+                continue
+            table = self._plugins.derive_plugins(replace(job, stream=StreamPlan(name, label) if name else None))
+            history = await read_sink_history(table, 0)
+            identity = decode_identity(history.identity)
+            state = decode_table_state(table, history)
+            self._stored[name] = history, identity, state
+            if state is not None:
+                states[name] = self._restore_stream(state.stream, identity)
+                self._plugins.binder.add_earlier_names(state.names)
+                job = replace(job, names=(job.names or BoundNames()).add(state.names))
+        self.step = self._source_step
+        planner = self._plugins.derive_plugins(replace(_apply_resets(job), stream_states=states))
+        planner.notices = self._plugins.notices
+        self._plugins = planner
+        self._facts = planner.facts
+
+    def _restore_stream(self, stream: StreamState, identity: TaskIdentity | None) -> StreamState:
+        """A refresh reuses a generation that was begun but never published, and ends that of another task."""
+        job = self._facts.job
+        if identity is None:
+            return stream
+        plan = replace(stream.plan, sink_generation=identity.generation - 1)
+        if not (identity.belongs_to_task(self._past) or job.fingerprints) and job.replaces and job.mode != "full":
+            plan = replace(plan, task_generation=-1)
+        elif plan.task_generation > job.generation and not self._past.accept_sink:
+            raise Permanent(
+                "it was written by a later version of this task, or by another task with the same name",
+                remedy=("to replace its rows, ", self._facts.suggest_rerun()),
+                code="sink-ahead",
+            )
+        return replace(stream, plan=plan)
+
+    def _choose_only_stream(self, source: Source) -> StreamPlan:
+        """Do what `choose_stream` does for one of several."""
+        job = self._facts.job
+        spec = self._facts.spec
+        state = job.stream_states.get("")
+        stream = replace(
+            state.plan if state else StreamPlan(""),
+            task_generation=job.generation,
+            reset=job.stream_resets.get("*", 0),
+            reload=job.reload,
+        )
+        stream = planning.choose_generation(self._facts, stream, state)
+        cursor = state.cursor if state and planning.continues_stream(stream, state) else None
+        stream = replace(stream, mode=spec.mode, cursor=cursor, cursor_field="")
+        if spec.incremental is not None:
+            return replace(stream, cursor_field=spec.incremental.field, since=compute_lower_bound(spec, cursor))
+        return stream if cursor is None or source.sharded else replace(stream, since=(cursor, False))
+
+    async def _plan_table(self, source: Source, stream: StreamPlan) -> None:
+        *_, state = self._stored[stream.name]
+        if state and state.stream.run == self._run:
+            self.finished.append(state)
+            return
+        if state and planning.continues_stream(stream, state.stream):
+            self._require_usable_cursor(stream, state)
+        job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
+        plugins = self._plugins.derive_plugins(job)
+        if not stream.name:
+            plugins = await planning.narrow_to_only_stream(plugins, source)
+            stream = replace(plugins.facts.job.stream or stream, reset=stream.reset, reload=stream.reload)
+        plugins.notices.pending = self._plugins.notices.pending
+        plan = await self._ask_source(source, plugins) if source.sharded else None
+        if plan and not source.declares_fields:
+            await bind_sampled_names(plugins, plan.shards, source.schema)
+        for warning in stream.warnings:
+            plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
+        assert job.past is not None
+        is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
+        before = StreamState(
+            replace(stream, cursor=None, since=None),
+            run="" if is_outdated else self._run,
+            published_with_records=job.past.last_run_with_records,
+        )
+        state = TableState(stream=before, template=self._template, address=self._address)
+        is_hidden = await may_reveal_values(plugins, source)
+        self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
+
+    def _require_usable_cursor(self, stream: StreamPlan, state: TableState) -> None:
+        """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
+        facts = self._facts
+        refresh = ("to replace its rows, ", facts.suggest_rerun())
+        if state.sealed:
+            raise Permanent("its cursor was encrypted with another key", remedy=refresh, code="checkpoint")
+        has_moved = state.address != self._address and (state.template == self._template or facts.job.fingerprints)
+        if not has_moved or "incremental" not in (stream.mode, state.stream.plan.mode):
+            return
+        if facts.job.fingerprints:
+            raise Permanent("its cursor belongs to another address or other options", remedy=refresh, code="connection")
+        if not self._past.accept_sink:
+            remedy = (*refresh, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
+            raise Permanent("its address has changed, so its cursor may not apply", remedy=remedy, code="connection")
+
+    def _narrow_job(self, stream: StreamPlan, *, has_positions: bool) -> Job:
+        """Build the job of a table. `has_positions`: each of its runs continues at the position of the last one."""
+        history, identity, _ = self._stored[stream.name]
+        whole = self._facts.job
+        state = whole.stream_states.get(stream.name)
+        job = narrow_job(whole, stream, state)
+        past = job.past
+        assert past is not None
+        digest = hash_parts(self._address, stream.generation, stream.reset, stream.reload)[:6]
+        run = f"{format_run_instant(job.load_ms)}-{job.load_ms % 1000:03d}-{digest}"
+        if history.run >= run:
+            raise build_superseded_error(whole.key.run, history.run)
+        begun = identity.run if identity and identity.run > history.run and identity.run.endswith(digest) else ""
+        if identity and identity.is_command and job.fingerprints and not identity.belongs_to_task(past):
+            past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
+            begun = "" if self._facts.needs_encryption else begun  # the key of its positions is gone
+        return replace(
+            job,
+            key=replace(job.key, run=run, kind="solo", shard="0"),
+            origin=begun if begun == run or has_positions or self._may_continue else "",
+            past=past,
+            notes=state.source_state if state and planning.continues_stream(stream, state) else {},
+            is_first_run=identity is None,
+            stream=job.stream if stream.name else None,
+            stream_states={} if stream.name else whole.stream_states,
+        )
+
+
+def _apply_resets(job: Job) -> Job:
+    """A refresh of a target is one of all its tables. A command has no lasting revisions, so it takes its time."""
+    reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
+    if not job.fingerprints:
+        return replace(job, stream_resets=job.stream_resets | {"*": reset})
+    refreshes = (job.replaces and job.mode != "full") or (reset and job.targets)
+    return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if refreshes else {})
+
+
+def _hash_source(facts: JobFacts) -> str:
+    """No edit tells of the other options of a command, so they count too."""
+    spec = facts.spec
+    options = drop_operational_options(facts.source_class, extract_identity(spec.source))
+    options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
+    if not facts.job.fingerprints:
+        return hash_parts(options)
+    field = spec.incremental and spec.incremental.field
+    return hash_parts(options, spec.mode, field, hash_transforms(replace(spec, streams={})))
