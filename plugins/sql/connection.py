@@ -22,7 +22,7 @@ from plugins.network.net import get_route, is_command, resolve_host
 from plugins.options.kinds import LOGIN
 from plugins.reading.row_security import AllowHiddenRows
 from plugins.sql.database import Database
-from plugins.sql.pool import ConnectionPool
+from plugins.sql.pool import SCOPE_LINGER, ConnectionPool
 from plugins.sql.server import ServerDatabase
 from plugins.sql.url import (
     ConnectionSettings,
@@ -209,7 +209,8 @@ async def connect_database(
     common = replace(settings, target="", inspected_target="", excludes_child_rows=False)
     key = (ConnectionPool, context.network, common, bool(target))
     if key not in context.shared:
-        context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target))
+        linger = SCOPE_LINGER if context.scope and not (target or inspected_target) else None
+        context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target), linger=linger)
     return await db.use_pool(context.shared[key])
 
 

@@ -25,6 +25,8 @@ IDLE_TIMEOUT = 30.0
 """Seconds after which an unused connection is closed, even though a sink is still open."""
 LINGER = 0.75
 """Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
+SCOPE_LINGER = 0.05
+"""The same for the source of a scope. Hundreds of them may follow each other, each with a database on one server."""
 MAX_LIFETIME = 300.0
 """Seconds after which a connection is not used again, so that a changed DNS record or a revoked user takes effect."""
 MAX_WAIT = 120.0
@@ -44,7 +46,10 @@ class ConnectionPool:
     `connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once.
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[Database]], label: str, *, bounded: bool) -> None:
+    def __init__(
+        self, connect: Callable[[], Awaitable[Database]], label: str, *, bounded: bool, linger: float | None = None
+    ) -> None:
+        self._linger_seconds = linger
         self._connect = connect
         self._label = label
         self._places = asyncio.Semaphore(MAX_CONNECTIONS) if bounded else None
@@ -63,7 +68,9 @@ class ConnectionPool:
     def remove_user(self) -> None:
         self._users -= 1
         if not self._users:
-            self._linger = asyncio.get_running_loop().call_later(LINGER, self._discard_idle_connections)
+            self._linger = asyncio.get_running_loop().call_later(
+                self._linger_seconds or LINGER, self._discard_idle_connections
+            )
 
     async def acquire(self) -> PooledConnection:
         """Lend the connection that was used last, or a new one. Call `release` afterwards, even if it has broken."""

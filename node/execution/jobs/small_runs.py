@@ -214,7 +214,7 @@ async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
     context = commit.plugin
     shared = {} if context.shared is None else context.shared
     sink_class = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
-    key = (sink_class, context.network, context.roots, msgspec.json.encode(context.options))
+    key = (sink_class, context.network, context.roots, context.scope.column, msgspec.json.encode(context.options))
     if key not in shared:
         shared[key] = CommitQueue(sink_class(), shared, key)
     stored = asyncio.Future[bool]()

@@ -8,12 +8,14 @@ A run that cannot be stored as it is leaves the group: it is *declined*. It then
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
 the run concerned is alone.
 
+A group may also consist of scopes of one table. Each counts and replaces only its own rows. The first of them has
+created the table in the steps of a large run.
+
 MySQL cannot create tables in a transaction. There, the claims are stored first, and the tables are created empty.
 """
 # ruff: noqa: S608 -- identifiers are quoted
 
 import contextlib
-import copy
 import dataclasses
 import enum
 from collections import Counter
@@ -23,22 +25,27 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.bookmarks import advance_bookmarks
+from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.sql.connection import name_target
-from plugins.sql.database import EVERY_ROW, Database, TableSchema, WriteRules
+from plugins.sql.database import Database, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SchemaManager, index_columns
+from plugins.sql.writing.scopes import check_scope_batch, count_scopes
 from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import COUNTS, IDENTITIES, TABLES, StateTables
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
 from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite, name_key_table
+
+_Part = tuple[str, Scope]
+"""The rows that a run counts and replaces: a table, or one scope of it."""
 
 
 class WriteKind(enum.Enum):
@@ -60,6 +67,8 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
         return None
     if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
         return None
+    if (scope := commit.plugin.scope) and not (columns and (name, TableClaim.SCOPED) in state.claims):
+        return None
     if not commit.accepts_history(state.history, rows < (state.min_rows or 0)):
         return None
     if _is_joining(commit, state):
@@ -70,7 +79,8 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
     if publication is Publication.APPEND or (run.key and not starts_over):
         return WriteKind.ADD
     is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
-    is_own = is_published and {*columns} <= state.claims.get((name, TableClaim.WROTE), set())
+    shared = state.claims.get((name, TableClaim.CREATED), set()) if scope else set()
+    is_own = is_published and {*columns} - shared <= state.claims.get((name, TableClaim.WROTE), set())
     return WriteKind.REPLACE if (is_own or not rows) and not state.is_shared(name) else None
 
 
@@ -80,7 +90,7 @@ def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
     swept = state.claims.get((name, TableClaim.SWEPT), set())
     if (on_delete := _get_on_delete(commit)) == "keep":
         return not swept
-    tracks_keys = not commit.run.key or (name, TableClaim.TRACKS) in state.claims
+    tracks_keys = not commit.run.key or bool(commit.plugin.scope) or (name, TableClaim.TRACKS) in state.claims
     is_continued = tracks_keys and state.published is not None and state.history.generation == commit.run.generation
     return is_continued and not state.has_other_writer and (swept == {on_delete} or not (swept or commit.run.replaces))
 
@@ -96,6 +106,10 @@ def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
 
 def _get_target(commit: RunCommit) -> Target:
     return commit.run.task, commit.plugin.options.table
+
+
+def _get_part(commit: RunCommit) -> _Part:
+    return commit.plugin.options.table, commit.plugin.scope
 
 
 class _KnownClaims(TableOwnership):
@@ -173,13 +187,14 @@ class _Load:
 
     def __init__(self, group: "GroupCommit", commit: RunCommit, state: StoredTarget, kind: WriteKind) -> None:
         task, self.name = _get_target(commit)
+        self.part = _get_part(commit)
         self.commits = [commit]
         self.state = state
         self.kind = kind
-        self.claims = copy.deepcopy(state.claims)
+        self.claims = {claim: {*fields} for claim, fields in state.claims.items()}
         self.writes: list[TableWrite] = []
         self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
-        parts = (group.db, StateTables(group.db, group.place, task, self.name), self.schemas)
+        parts = (group.db, StateTables(group.db, group.place, task, self.name, scope=commit.plugin.scope), self.schemas)
         self.writer = _GroupWriter(
             *parts,
             _KnownClaims(*parts, task, self.claims),
@@ -208,6 +223,8 @@ class _Load:
         self.schemas.check_column_names(self.name, ())
         pending = PendingRecords()
         for batch in (batch for commit in self.commits for batch in commit.batches):
+            if self.schemas.scope:
+                check_scope_batch(self.schemas.scope, batch)
             pending.add_batch(replace(batch, records=[*batch.records]) if self.kind is WriteKind.JOIN else batch)
         for batch in pending.batches:
             self.writer.validate_batch(batch)
@@ -230,8 +247,8 @@ class GroupCommit:
     stored: set[RunCommit] = dataclasses.field(default_factory=set)
     declarations: dict[str, str | None] = dataclasses.field(default_factory=dict)
     _created: set[str] = dataclasses.field(default_factory=set)
-    _rows: Counter[str] = dataclasses.field(default_factory=Counter)
-    """The rows of each table, as far as `count_rows` counts."""
+    _rows: Counter[_Part] = dataclasses.field(default_factory=Counter)
+    """The rows of each part, as far as `count_rows` counts."""
 
     async def store_runs(self, commits: Sequence[RunCommit]) -> None:
         """Store the runs that the database accepts. Raises Retryable."""
@@ -262,18 +279,19 @@ class GroupCommit:
         targets = {_get_target(commit): commit for commit in commits}
         names = sorted({name for _, name in targets})
         await db.writer.mark_targets([name_target(self.schema, name) for name in names])
-        states = await StoredTargets(db, self.place).read_targets(targets, locks=True)
+        has_scopes = bool(commits[0].plugin.scope)
+        states = await StoredTargets(db, self.place).read_targets(targets, locks=True, has_scopes=has_scopes)
         staging = [table for state in states.values() for table in state.staging]
         tables = await db.catalog.describe_tables(self.schema, names + staging)
-        counted = {key[1] for key, state in states.items() if not _is_joining(targets[key], state)}
-        self._rows = Counter(await count_rows(db, self.schema, sorted(counted & tables.keys())))
+        counted = {_get_part(targets[key]) for key, state in states.items() if not _is_joining(targets[key], state)}
+        self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
         loads: dict[Hashable, _Load] = {}
         later = []
         occupied = set()
         for (task, name), state in states.items():
             commit = targets[task, name]
             table = tables.get(name)
-            kind = decide_write(commit, state, index_columns(db, table), self._rows[name])
+            kind = decide_write(commit, state, index_columns(db, table), self._rows[_get_part(commit)])
             shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
             if name in occupied:
                 later.append(commit)
@@ -282,10 +300,17 @@ class GroupCommit:
             elif kind and tables.keys().isdisjoint(state.staging) and not (table and table.user_rows):
                 loads[shape] = load = _Load(self, commit, state, kind)
                 load.schemas.table = table
-                if not (table and state.has_other_writer):
+                if not (table and (state.has_other_writer or has_scopes)):
                     occupied.add(name)
         await self._describe_rules([load for load in loads.values() if load.schemas.table])
         return [*loads.values()], later
+
+    async def _count_parts(self, parts: Collection[_Part]) -> dict[_Part, int]:
+        names = sorted({name for name, _ in parts})
+        if scopes := [scope for _, scope in parts if scope]:
+            counts = await count_scopes(self.db, self.db.quote_table(self.schema, *names), scopes)
+            return dict(zip(parts, counts, strict=True))
+        return {(name, NO_SCOPE): rows for name, rows in (await count_rows(self.db, self.schema, names)).items()}
 
     async def _describe_rules(self, loads: Sequence[_Load]) -> None:
         """Find out which of these existing tables are plain, and describe their key tables."""
@@ -296,11 +321,14 @@ class GroupCommit:
         for load in loads:
             load.schemas.is_plain = load.name not in special
         keyed = {
-            name_key_table(load.writer.ownership, load.name): load for load in loads if load.writer.on_delete != "keep"
+            load: name_key_table(load.writer.ownership, load.name, load.commits[0].run.key)
+            for load in loads
+            if load.writer.on_delete != "keep"
         }
         if keyed:
-            for name, table in (await catalog.describe_tables(self.schema, [*keyed])).items():
-                keyed[name].schemas.key_table = table
+            tables = await catalog.describe_tables(self.schema, sorted({*keyed.values()}))
+            for load, name in keyed.items():
+                load.schemas.key_table = tables.get(name)
 
     async def _prepare_load(self, load: _Load) -> bool:
         """Return False if its rows or its table need the steps of a large run."""
@@ -314,11 +342,11 @@ class GroupCommit:
             return False
         if load.state.has_other_writer and not await load.may_share_table():
             return False
-        if load.commits[0].run.key and self._rows[name] and (name, TableClaim.OPENED) not in load.claims:
+        if load.commits[0].run.key and self._rows[name, NO_SCOPE] and (name, TableClaim.OPENED) not in load.claims:
             load.claims[name, TableClaim.JOINED] = {""}
         try:
             await load.prepare_writes()
-            return not (replaces and await self._needs_new_types(load))
+            return not (replaces and not load.schemas.scope and await self._needs_new_types(load))
         except (Permanent, RecordError, RecordsRefused) as error:
             if len(load.commits) > 1 and error.code != "column":
                 raise
@@ -373,12 +401,12 @@ class GroupCommit:
     async def _write_rows(self, loads: list[_Load]) -> list[_Load]:
         """Return the loads that were written. Raises the error of the first row that the database refuses."""
         db = self.db
-        filled = [load for load in loads if load.kind is WriteKind.REPLACE and self._rows[load.name]]
+        filled = [load for load in loads if load.kind is WriteKind.REPLACE and self._rows[load.part]]
         deletions = {
             load: Deletion(
                 load.schemas.quote_table(load.name),
                 await load.schemas.find_foreign_keys(load.name, incoming=True),
-                EVERY_ROW,
+                load.schemas.own_rows,
             )
             for load in filled
             if not load.schemas.is_plain
@@ -391,7 +419,9 @@ class GroupCommit:
             await db.writer.make_constraints_immediate()
             for load in loads:
                 if load in filled and load not in deletions:
-                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}")
+                    own = load.schemas.own_rows
+                    where = f" WHERE {own.text}" if own.values else ""
+                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
                 if refusals := await load.writer.write(load.writes, search=False):
                     raise refusals[0].error
         for load in reversed(loads):  # children before their parents
@@ -405,8 +435,8 @@ class GroupCommit:
     async def _write_state(self, loads: Sequence[_Load]) -> None:
         targets = StoredTargets(self.db, self.place)
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]
-        changed = {load.name for load in own if load.writes or load.sweeps or load.kind is WriteKind.REPLACE}
-        rows = {**self._rows, **await count_rows(self.db, self.schema, sorted(changed))}
+        changed = {load.part for load in own if load.writes or load.sweeps or load.kind is WriteKind.REPLACE}
+        rows = {**self._rows, **await self._count_parts(changed)}
         digested = {
             load.name: columns
             for load in own
@@ -420,7 +450,7 @@ class GroupCommit:
             load.writer.report_changed_values()
             for commit in load.commits:
                 identity = commit.build_identity(digests.get(load.name, ""))
-                _add_state(targets, load, commit, identity, rows.get(load.name, 0))
+                _add_state(targets, load, commit, identity, rows.get(load.part, 0))
         await targets.flush_rows()
 
 

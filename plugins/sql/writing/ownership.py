@@ -33,6 +33,8 @@ class TableClaim(enum.StrEnum):
     """It has named the table as a destination."""
     JOINED = "joined"
     """It has begun to upsert into a table that already had rows."""
+    SCOPED = "scoped"
+    """One of its scopes has opened the table, so the others need not look for other tasks there."""
     INHERITED = "inherited"
     """A scope has found rows of its own, but no claims that tell which of their columns it has written."""
     PUBLISHED = "published"
@@ -144,7 +146,7 @@ class TableOwnership(SinkPart):
         if columns:
             rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
             insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {rows}"
-            task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED) else self.task
+            task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.SCOPED) else self.task
             values = [value for column in columns for value in (task, name, claim.value, column)]
             await self.db.execute(f"{insert} {self.db.writer.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
 

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Sequence
 from collect_node.plugin import Batch, Columns, Permanent, RecordError
 from collect_node.plugin.changes import PREVIOUS_KEY
 from collect_node.plugin.context import Scope
-from plugins.sql.database import PLACEHOLDER
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_NAME_LENGTH
 from plugins.sql.writing.writer import is_column_name
@@ -31,7 +32,7 @@ async def admit_scope(ownership: TableOwnership, name: str) -> None:
         statement = f"SELECT {db.quote_name(scope.column)} FROM {schemas.quote_table(name)} WHERE {own.text} LIMIT 1"
         if any(value != scope.value for (value,) in await db.fetch_rows(statement, *own.values)):
             raise build_collation_error(name, scope)
-    if ownership.has_claim(name, TableClaim.OPENED):
+    if ownership.has_claim(name, TableClaim.OPENED) or ownership.has_claim(name, TableClaim.SCOPED):
         return
     same = f"name = {PLACEHOLDER}" if db.fold_case("A") == "A" else f"LOWER(name) = LOWER({PLACEHOLDER})"
     claims = f"SELECT task FROM {ownership.state.quoted_claims} WHERE {same} AND claim = '{TableClaim.OPENED}'"
@@ -40,6 +41,18 @@ async def admit_scope(ownership: TableOwnership, name: str) -> None:
     if writers and main_task not in map(name_main_task, writers):
         problem = f"table {name!r} belongs to another task, so {scope.noun}s cannot write there"
         raise Permanent(f"{problem}; choose another table", code="table-taken")
+
+
+async def count_scopes(db: Database, table: str, scopes: Sequence[Scope]) -> list[int]:
+    """Count up to `MAX_VERIFIED_ROWS` rows of each scope in a quoted table. Raises Permanent as `admit_scope` does."""
+    column = db.quote_name(scopes[0].column)
+    own = f"SELECT {column} FROM {table} WHERE {column} = {PLACEHOLDER} LIMIT {MAX_VERIFIED_ROWS}"
+    counts = [f"SELECT {index}, COUNT(*), MIN({column}) FROM ({own}) AS own" for index in range(len(scopes))]
+    rows = sorted(map(tuple, await db.fetch_rows(" UNION ALL ".join(counts), *(scope.value for scope in scopes))))
+    for scope, (_, count, value) in zip(scopes, rows, strict=True):
+        if count and value != scope.value:
+            raise build_collation_error(table, scope)
+    return [int(count) for _, count, _ in rows]
 
 
 def check_scope_key(scope: Scope, key: Sequence[str]) -> None:

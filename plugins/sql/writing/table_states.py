@@ -33,6 +33,7 @@ from plugins.sql.writing.state import (
     TABLES,
     TARGETS,
 )
+from plugins.tables.scopes import name_shared_owner
 
 Target = tuple[str, str]
 """A task and the name of its table."""
@@ -99,8 +100,13 @@ class StoredTargets:
         statement = f"SELECT target FROM {self.place.quote_table(self.db, TARGETS)} WHERE task = {PLACEHOLDER}"
         return [target for (target,) in await self.db.fetch_rows(statement, task)]
 
-    async def read_targets(self, keys: Collection[Target], *, locks: bool) -> dict[Target, StoredTarget]:
-        """Return the settled targets. `locks`: no run can open a published one, and no erasure can change it."""
+    async def read_targets(
+        self, keys: Collection[Target], *, locks: bool, has_scopes: bool = False
+    ) -> dict[Target, StoredTarget]:
+        """Return the settled targets. `locks`: no run can open a published one, and no erasure can change it.
+
+        `has_scopes`: the tasks are scopes. They also have the claims of their owner, and see no other writer.
+        """
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
         targets = await self._select_rows(TARGETS, columns, keys, lock)
@@ -110,8 +116,11 @@ class StoredTargets:
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
-        claims = await self._select_rows(CLAIMS_TABLE, "claim, field", keys)
-        writers = await self._select_writers({name for _, name in keys})
+        owners = {(task, name): (name_shared_owner(task), name) for task, name in keys} if has_scopes else {}
+        claims = await self._select_rows(CLAIMS_TABLE, "claim, field", [*keys, *owners.values()])
+        for key, owner in owners.items():
+            claims[key].extend(claims[owner])
+        writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
         states = {}
         for key in keys:
             task, name = key

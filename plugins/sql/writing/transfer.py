@@ -341,7 +341,7 @@ class RowTransfer:
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
             old = join_and([own, SqlCondition(f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}", (run.run,))])
             overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
-            if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
+            if not self._schemas.scope and await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
                 self._schemas.context.warn(explain_kept_rows(f"table {name!r}"))
                 await self._db.execute(f"DELETE {overwritten}")
             unseen = SqlCondition(f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old.text})", old.values)

@@ -247,6 +247,8 @@ class ShardWriter(SinkPart):
             async with self.db.transaction():
                 if self._key and self.on_delete != "keep" and not (self.context.changes or self.schemas.scope):
                     await self.ownership.add_claim(name, TableClaim.TRACKS)
+                if self.schemas.scope and not self.context.changes:
+                    await self.ownership.add_claim(name, TableClaim.SCOPED)
                 await self.ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
                 await self.state.upsert_row(TABLES, row, "run", "name")
