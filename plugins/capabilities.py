@@ -6,7 +6,7 @@ These classes are no part of the contract in `collect_node.plugin`.
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -30,6 +30,9 @@ from plugins.tables.definitions import Definitions
 
 BUFFER_SINK = "site:buffer"
 """The name of the sink that `BuffersRecords`; see `plugins.site_buffer`."""
+SCOPE_DIGESTS = 1 << 48
+"""The digest of a scope is a number below this."""
+ScopePart = Literal["listing", "status"]
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 
 
@@ -244,6 +247,25 @@ class ListsCopies(Capability):
         """List the names of the tables with one statement. Some may have been dropped, or may not be the task's."""
 
 
+class KeepsScopes(Capability):
+    """A sink that stores two texts for each scope of a task: its listing and its status. Called without `open`."""
+
+    @abstractmethod
+    async def read_scopes(self, task: str, digests: range) -> Sequence[tuple[str, str]]:
+        """Read both texts of the scopes that have a listing, in the order of their digests. It creates nothing."""
+
+    @abstractmethod
+    async def write_scopes(self, task: str, part: ScopePart, texts: Mapping[int, str]) -> None:
+        """Set one text of the scopes with these digests; "" removes it. Others may write at the same time."""
+
+    @abstractmethod
+    async def erase_scope(self, task: str, *, plan: bool) -> Mapping[str, int]:
+        """Delete the rows of this sink's scope, and the state of its task id. `plan`: only count.
+
+        Returns the number of rows by table or folder.
+        """
+
+
 class OmitsTables(Capability):
     """A source of several tables leaves some out. The results map names to reasons, and respect `exclude`."""
 
@@ -312,5 +334,5 @@ class ReadsParents(Capability):
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
-    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer,
+    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
 )  # fmt: skip

@@ -234,11 +234,11 @@ class JobPlugins:
         if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
             table = locate_change_sink(self.facts.spec, table, self.facts.registry)
             sink: Sink | None = await plugin_class.create_change_sink(
-                lambda name: self._initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
+                lambda name: self.initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
             )
             if sink is not None:
                 return sink
-        return await self._initialize_sink(table)
+        return await self.initialize_sink(table)
 
     async def read_sink_content(self, index: int) -> SinkContent:
         """Describe what a destination holds, without changing it."""
@@ -283,7 +283,7 @@ class JobPlugins:
                 return True
         return False
 
-    async def _initialize_sink(self, table: Mapping[str, Any]) -> Sink:
+    async def initialize_sink(self, table: Mapping[str, Any]) -> Sink:
         await self.credentials.prefetch_password(table)
         plugin_class, context = self._prepare_sink_table(table)
         sink = plugin_class()

@@ -12,6 +12,7 @@
     guests      lets other tasks append to the folder
     history     writes the changes of a database, with a folder for each table
     erasing     rewrites files to erase records
+    scope_list  stores the list of a task's scopes, and erases one
     verify      reports which runs and parts a folder still has
     copies      finds the published files, for `collect diff`
     export      reads the published result back, for `collect task export`

@@ -59,7 +59,8 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import ReplaceBy, build_shared_expiry_error
+from collect_node.plugin.tables import STREAM_PLACEHOLDER, ReplaceBy, build_shared_expiry_error
+from plugins.capabilities import KeepsScopes, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -101,6 +102,7 @@ from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
+from plugins.files.writing.scope_list import SCOPES_FOLDER, erase_scope_files, read_scope_files, write_scope_files
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.options.kinds import STORE_ACCESS
 from plugins.tables.scopes import is_shared_owner, name_shared_owner
@@ -169,7 +171,7 @@ Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
 
-class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles):
+class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles, KeepsScopes):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
@@ -331,6 +333,33 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         owner = await self._call_store(self._find_owner, erasure.task)
         remains = bool(owner) and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
+
+    async def read_scopes(self, task: str, digests: range) -> Sequence[tuple[str, str]]:
+        return await self._use_scope_list(task, read_scope_files, digests)
+
+    async def write_scopes(self, task: str, part: ScopePart, texts: Mapping[int, str]) -> None:
+        await self._use_scope_list(task, write_scope_files, part, texts)
+
+    async def erase_scope(self, task: str, *, plan: bool) -> Mapping[str, int]:
+        if await self._call_store(self._find_owner, task) != task:
+            return {}
+        rows = await self.use_store(erase_scope_files, plan=plan)
+        if not plan:  # the owner goes last, so that the erasure can be repeated after a crash
+            if self._single_file:
+                await self._call_store(self._parent_store.remove_files, [self._single_file])
+            folder = f".{self._single_file}" if self._single_file else self._path.rpartition("/")[2]
+            await self._call_store((self._scopes_store or self._parent_store).remove_files, [f"{folder}/{OWNER_FILE}"])
+        return {self._path: rows}
+
+    async def _use_scope_list(self, task: str, function: Callable[..., Result], *arguments: Any) -> Result:
+        """Call a function with the store of the list. It lies above the folders that `{stream}` names."""
+        folder, placeholder, _ = split_sink_path(self.options.path, self.format)[0].partition(STREAM_PLACEHOLDER)
+        prefix = folder[: max(map(folder.rfind, "/:")) + 1] if placeholder else f"{folder.rstrip('/')}/"
+        store = await open_store(self.context, f"{prefix}{SCOPES_FOLDER}/{to_file_name(task)}")
+        try:
+            return await self._call_store(function, store, *arguments)
+        finally:
+            await asyncio.to_thread(store.close)
 
     async def shutdown(self) -> None:
         await asyncio.to_thread(self._close_stores)

@@ -10,6 +10,7 @@ is stored exactly once.
     ownership       records which tables and columns belong to a task
     constraints     respects the constraints of the user's tables
     scopes          decides what a scope may write into a table that many scopes share
+    scope_list      stores the list of a task's scopes, and erases one
     state           the tables that hold the positions of the shards
     publish         publishes the rows of a finished run
     transfer, swap  move staged rows into the user's table, or exchange the two tables

@@ -65,11 +65,13 @@ from plugins.capabilities import (
     CommitsGroups,
     HasReferences,
     InspectedTable,
+    KeepsScopes,
     ListsCopies,
     ReadsDefinitions,
     References,
     RunCommit,
     RunsSql,
+    ScopePart,
 )
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
@@ -92,6 +94,7 @@ from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.related import RelatedTables, find_references
 from plugins.sql.writing.schema_manager import SchemaManager
+from plugins.sql.writing.scope_list import erase_scope_rows, read_scope_rows, write_scope_rows
 from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
@@ -177,6 +180,7 @@ class SqlSink(
     AcceptsEncodedRows,
     ReadsDefinitions,
     ListsCopies,
+    KeepsScopes,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
@@ -214,6 +218,10 @@ class SqlSink(
     def _sweeps_rows(self) -> bool:
         """Whether a full upsert deletes or marks the rows that it has not seen."""
         return choose_on_delete(self.options.on_delete, changes=False) != "keep"
+
+    @property
+    def _lacks_file(self) -> bool:
+        return bool(path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists()
 
     @property
     def needs_commit(self) -> bool:
@@ -417,7 +425,7 @@ class SqlSink(
     async def read_content(self, task: str) -> SinkContent:
         schema = self.options.schema
         name = self.options.table
-        if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
+        if self._lacks_file:
             return SinkContent()
         async with await connect_sink_reader(self.context, allow_hidden_rows=True) as db:
             table = await db.catalog.describe_table(schema, name)
@@ -481,7 +489,7 @@ class SqlSink(
         """Connect without creating anything. None: the file of the database is missing."""
         options = self.options
         name = self._name_table(Batch(copy.stream, [], None, None))
-        if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
+        if self._lacks_file:
             yield None
             return
         if writes:
@@ -553,6 +561,21 @@ class SqlSink(
         stored = ([msgspec.json.decode(text or "null") for text in row] for run, *row in rows if run)
         occurs = any(erasure.occurs_in_checkpoint(*row) for row in stored)
         return [f"the table {POSITIONS}"] if occurs or occurs_in_bookmarks(erasure, self._history.bookmarks) else []
+
+    async def read_scopes(self, task: str, digests: range) -> Sequence[tuple[str, str]]:
+        if self._lacks_file:
+            return []
+        async with await connect_sink_reader(self.context) as db, db.transaction(read_only=True):
+            place = await locate_state(db, self.options.schema)
+            return await read_scope_rows(db, place, task=task, target=self.options.table, digests=digests)
+
+    async def write_scopes(self, task: str, part: ScopePart, texts: Mapping[int, str]) -> None:
+        await self._ensure_connected(task)
+        await write_scope_rows(self._ownership, part, texts)
+
+    async def erase_scope(self, task: str, *, plan: bool) -> Mapping[str, int]:
+        await self._ensure_connected(task)
+        return await erase_scope_rows(self._ownership, plan=plan)
 
     async def shutdown(self) -> None:
         self._clear_pending_records()
