@@ -5,6 +5,7 @@ range what a steward does for a task: it plans, reads and publishes each table, 
 only counts, so its state does not grow with the list.
 
     model     the list and the status, as the sink stores them
+    store     reads and writes them
     scope     narrows a job to one target
     planning  reads the list, and cuts it into shards
     shards    runs the targets of a shard, retries them and reports

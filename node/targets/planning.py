@@ -7,13 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, ShardPlan
+from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import JobCounts
-from node.execution.host.binding import suggest_name
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
-from node.execution.jobs.target_list import read_targets
+from node.execution.jobs.target_list import find_target, read_targets
 from node.spec.targets import Target
 from node.targets.model import ListedTarget
 from node.targets.scope import TARGETS_PER_NODE
@@ -48,10 +47,8 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the report. The `snapshot` of the first shard is the error of the list, if it has one."""
     job = plugins.facts.job
     targets, list_error = await refresh_list(plugins)
-    ids = {target.id for target in targets}
-    if unknown := [name for name in job.targets if name not in ids]:
-        raise Permanent(f"the list has no target {unknown[0]!r}; {suggest_name(unknown[0], ids)}", code="target")
-    shards = cut_shards(sorted(map(hash_scope, job.targets or ids)), _count_shards(plugins.facts))
+    chosen = [find_target(targets, name) for name in job.targets] or targets
+    shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
     if list_error:
         plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
         shards[0] = replace(shards[0], snapshot=list_error)

@@ -5,13 +5,13 @@ import re
 from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Type
-from collect_node.plugin.context import SITE, Scope
+from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.remedies import Rerun
 
 
 def get_scope_type(scope: Scope) -> Type:
     """Return the type of a scope's column. It takes precedence over the option `types`, and over that of the values."""
-    return Type("text", length=63 if scope.column == SITE else 255)
+    return Type("text", length=255 if scope.column == TARGET else 63)
 
 
 def is_scope_field(name: str, column: str) -> bool:

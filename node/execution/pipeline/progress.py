@@ -19,6 +19,7 @@ from node.execution.host.plugin_calls import StoreDeadLetters
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
+from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.sink_check import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
 from node.problems import Refused
@@ -37,6 +38,11 @@ _LEDGER_TIMEOUT = 600.0
 """Seconds for which a shard tries again if no replica stores its dead letters."""
 MAX_EXAMPLE_LENGTH = 100
 """Characters kept of the example for a dropped record."""
+
+
+def _name_target(letter: DeadLetter, target: str) -> DeadLetter:
+    digest = hash_parts(letter.stream, letter.shard, letter.digest or letter.position)
+    return msgspec.structs.replace(letter, shard=target, digest=digest)
 
 
 class ShardProgress:
@@ -189,7 +195,7 @@ class ShardProgress:
         key = job.key
         if job.target:  # the ledger knows only the job that runs all targets of the shard
             key = self._plugins.notices.key
-            letters = [msgspec.structs.replace(letter, shard=f"{job.target}: {letter.shard}") for letter in letters]
+            letters = [_name_target(letter, job.target) for letter in letters]
         try:
             await ask(StoreDeadLetters(key, job.token, job.sink_run, job.attempt, letters))
         except UNENCODABLE as error:

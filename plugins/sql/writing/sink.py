@@ -40,6 +40,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.bookmarks import occurs_in_bookmarks
 from collect_node.plugin.changes import Alteration
+from collect_node.plugin.context import TARGET
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import EncodedRows, SinkContent
 from collect_node.plugin.errors import DestinationNames
@@ -612,7 +613,7 @@ class SqlSink(
     async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
             options = self.options
-            if self.context.scope and options.schema == ALL_SCHEMAS:
+            if self.context.scope.column not in ("", TARGET) and options.schema == ALL_SCHEMAS:
                 raise Permanent(
                     f"{self.context.scope.noun}s may not choose the schema of a table; name one in `schema`",
                     code="options",
