@@ -100,7 +100,6 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and spec.mode == "full"
         and spec.expect == Expectations()
         and spec.errors.max == ErrorPolicy().max
-        and b'"targets"' not in text
         and b'"placement"' not in text
         and b'"targets"' not in text
         and b'"secret"' not in text

@@ -500,6 +500,8 @@ class ResultRecorder:
             and _has_read_all_targets(run)
             and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run))
         ):
+            if run.effective.spec.targets:  # the shard of such a dead letter is the id of its target
+                replaced = {split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(task.facts)}
             old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, replaced)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]

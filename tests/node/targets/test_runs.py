@@ -1,0 +1,323 @@
+"""The jobs of a task with targets, without a node: cursors, failures, and attempts that die or overlap."""
+
+import asyncio
+import dataclasses
+import json
+import sqlite3
+import time
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from msgspec.structs import replace
+
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, JobKey, JobReport, TaskPast
+from node.execution.host.loop import StopReason
+from node.execution.host.plugin_host import Cadence
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import JobRun
+from node.targets.planning import cut_shards
+from plugins.http.session import SessionPool
+from plugins.network.net import NetworkRules
+from plugins.registry import Registry
+from state.facts import TargetTotals
+from tests.node.execution.conftest import JobHarness
+from tests.plugins.databases import ScratchDatabase, query_file
+from tests.waiting import wait_until
+
+INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
+SINKS = ["sqlite", "folder", pytest.param("duckdb", marks=pytest.mark.slow), "postgresql", "mariadb"]
+
+
+class Shops:
+    """A SQLite file for each target, and the jobs that a steward would lease for their task."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.bench = JobHarness(folder)
+        rules = NetworkRules(allow=["127.0.0.0/8"])
+        self.web = SessionPool(rules)
+        self.host = dataclasses.replace(
+            self.bench.make_host(),
+            registry=Registry.from_entry_points(),
+            monotonic=time.monotonic,
+            network=rules,
+            http=self.web.get_session,
+            shared={},
+        )
+        self.spec: dict[str, Any] = {
+            "name": "orders",
+            "targets": {"source": {"plugin": "jsonl", "path": "list.jsonl"}},
+            "source": {"plugin": "sql", "url": "sqlite:{target.db}.db", "table": "orders"},
+            "sink": [{"plugin": "sql", "url": "sqlite:out.db", "table": "orders"}],
+            "limits": {"shards": 1},
+            "retry": {"delay": 0.001},
+        }
+        self._server: ScratchDatabase | None = None
+        self._runs = 0
+
+    def use_sink(self, request: pytest.FixtureRequest, sink: str, **options: Any) -> None:
+        if sink == "folder":
+            self.spec["sink"] = [{"plugin": "jsonl", "path": "out"}]
+        elif sink == "duckdb":
+            options["url"] = "duckdb:out.duckdb"
+        elif sink != "sqlite":
+            self._server = ScratchDatabase(request.getfixturevalue(sink))
+            options["url"] = self._server.url
+        self.spec["sink"][0] |= options
+
+    def query(self, name: str, statement: str) -> list[Any]:
+        with closing(sqlite3.connect(self.folder / f"{name}.db", timeout=60)) as db, db:
+            db.execute("PRAGMA synchronous = OFF")
+            return db.execute(statement).fetchall()
+
+    def add_rows(self, name: str, *ids: int, table: str = "orders") -> None:
+        self.query(name, f"CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY, note TEXT)")
+        self.query(name, f"INSERT INTO {table} (id, note) VALUES " + ", ".join(f"({key}, '{name}')" for key in ids))
+
+    def write_list(self, *names: str, **others: str) -> None:
+        entries = {name: name for name in names} | others
+        lines = [json.dumps({"id": name, "db": db}) + "\n" for name, db in entries.items()]
+        (self.folder / "list.jsonl").write_text("".join(lines))
+
+    def read_copy(self, table: str = "orders") -> str:
+        """Return the target and the id of each row, such as "a1 a2 b1"."""
+        statement = f"SELECT _target, id FROM {table}"
+        if "path" in self.spec["sink"][0]:
+            lines = [line for file in self.folder.glob("out/*/[!_.]*.jsonl") for line in file.read_text().splitlines()]
+            rows = [(row["_target"], row["id"]) for row in map(json.loads, lines)]
+        elif self._server:
+            rows = [(row["_target"], row["id"]) for row in self._server.fetch_rows(statement)]
+        elif (file := self.folder / "out.duckdb").exists():
+            rows = query_file(file, statement)
+        else:
+            rows = self.query("out", statement)
+        return " ".join(f"{name}{key}" for name, key in sorted(rows))
+
+    async def plan(self, **fields: Any) -> Job:
+        """Plan a new run, and return the job of its only shard."""
+        self._runs += 1
+        spec = msgspec.convert(self.spec, TaskSpec)
+        job = Job(
+            key=JobKey("task", f"run{self._runs}", "plan"),
+            tenant="default",
+            spec=msgspec.json.encode(spec),
+            token=(1, "node", 1),
+            mode=spec.mode,
+            replaces=spec.mode == "full",
+            past=TaskPast((1,), ""),
+            load_ms=self._runs,
+            checkpoint_key="key",
+        )
+        job = replace(job, **fields)
+        (plan,) = (await self.run_job(job)).plans
+        return replace(job, key=replace(job.key, kind="shard", shard=plan.key), plan=plan)
+
+    async def run_job(self, job: Job) -> JobReport:
+        reports = list[JobReport]()
+        await JobRun(JobPlugins(job, self.host), self.host, reports.append).run()
+        assert reports[-1].state != "failed", (reports[-1].error, self.bench.logs)
+        return reports[-1]
+
+    async def run(self, *failing: str, **fields: Any) -> TargetTotals:
+        targets = (await self.run_job(await self.plan(**fields))).counts.targets
+        assert targets is not None
+        assert tuple(name for name, *_ in targets.errors) == failing, (targets.errors, self.bench.logs)
+        return targets
+
+
+@pytest.fixture
+async def shops(tmp_path: Path) -> AsyncIterator[Shops]:
+    shops = Shops(tmp_path)
+    shops.add_rows("a", 1, 8)
+    shops.add_rows("b", 1)
+    shops.write_list("a", "b")
+    yield shops
+    await shops.web.close()
+    for item in [*(shops.host.shared or {}).values()]:
+        if hasattr(item, "close"):
+            await item.close()
+
+
+@pytest.mark.parametrize("sink", SINKS)
+async def test_each_target_has_its_own_cursor_and_failure(
+    shops: Shops, request: pytest.FixtureRequest, sink: str
+) -> None:
+    shops.use_sink(request, sink, mode="append")
+    shops.spec |= INCREMENTAL
+    await shops.run()
+    shops.add_rows("a", 9)
+    shops.add_rows("b", 2)
+    shops.add_rows("c", 1)
+    shops.query("c", "ALTER TABLE orders ADD extra TEXT DEFAULT 'x'")
+    shops.query("a", "ALTER TABLE orders RENAME TO gone")
+    shops.write_list("a", "b", **{"https://A/../": "c"})
+    await shops.run("a")
+    assert shops.read_copy() == "a1 a8 b1 b2 https://A/../1"
+    shops.query("a", "ALTER TABLE gone RENAME TO orders")
+    shops.write_list("a", A="b")
+    assert (await shops.run()).missing == 2
+    assert shops.read_copy() == "A1 A2 a1 a8 a9 b1 b2 https://A/../1"
+
+
+@pytest.mark.parametrize("sink", SINKS)
+async def test_a_full_run_replaces_only_what_it_has_read(
+    shops: Shops, request: pytest.FixtureRequest, sink: str
+) -> None:
+    shops.use_sink(request, sink)
+    await shops.run()
+    shops.query("a", "DELETE FROM orders WHERE id = 1")
+    shops.query("b", "DROP TABLE orders")
+    await shops.run("b")
+    assert shops.read_copy() == "a8 b1"
+
+
+@pytest.mark.parametrize("is_filtered", [False, True])
+async def test_deleting_by_key_touches_one_target(shops: Shops, is_filtered: bool) -> None:
+    shops.spec["sink"][0] |= {"mode": "upsert", "on_delete": "delete"}
+    if is_filtered:
+        step = {"plugin": "fields", "where": "note <> 'z'"}
+        shops.spec |= {"mode": "incremental", "incremental": {"field": "note"}, "transform": [step]}
+    await shops.run()
+    shops.query("a", ("UPDATE orders SET note = 'z'" if is_filtered else "DELETE FROM orders") + " WHERE id = 1")
+    await shops.run()
+    assert shops.read_copy() == "a8 b1"
+
+
+async def test_a_table_fails_alone(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    del shops.spec["source"]["table"]
+    shops.spec["sink"][0]["table"] = "{stream}"
+    shops.add_rows("a", 5, table="items")
+    shops.add_rows("b", 1, table="items")
+    await shops.run()
+    for table in ("orders", "items"):
+        shops.add_rows("b", 2, table=table)
+    shops.query("b", "ALTER TABLE items ADD _target TEXT")
+    assert "table items" in (await shops.run("b")).errors[0][1]
+    assert (shops.read_copy(), shops.read_copy("items")) == ("a1 a8 b1 b2", "a5 b1")
+
+
+async def test_an_unusable_list_gives_way_to_the_previous_one(shops: Shops) -> None:
+    await shops.run()
+    shops.write_list()
+    shops.add_rows("b", 2)
+    assert (await shops.run()).list_error
+    assert shops.read_copy() == "a1 a8 b1 b2"
+
+
+async def test_a_changed_address_stops_a_target_until_it_is_refreshed(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    await shops.run()
+    shops.write_list("b", a="b")
+    assert "--target a --full-refresh" in (await shops.run("a")).errors[0][1]
+    await shops.run(targets=("a",), target_resets={"a": 3})
+    assert shops.read_copy() == "a1 b1"
+    shops.query("b", "UPDATE orders SET id = 2")
+    await shops.run(target_resets={"a": 3})
+    assert shops.read_copy() == "a1 a2 b1 b2"
+
+
+async def test_another_task_with_the_same_name_must_take_the_table_over(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    await shops.run()
+    shops.query("a", "DELETE FROM orders WHERE id = 1")
+    await shops.run("a", "b", past=TaskPast((2,), "other"))
+    await shops.run(past=TaskPast((2,), "other", accept_sink=True), generation=1, replaces=True)
+    assert shops.read_copy() == "a8 b1"
+
+
+async def test_masks_must_match_in_each_target_and_hide_its_cursor(shops: Shops) -> None:
+    shops.bench.environment["COLLECT_SECRET_KEY"] = "k" * 32
+    step = {"plugin": "fields", "mask": {"note": "hash"}, "mask_key": {"secret": "KEY"}}
+    shops.spec |= {"mode": "incremental", "incremental": {"field": "note"}, "transform": [step]}
+    shops.spec["sink"][0]["mode"] = "append"
+    shops.query("a", "UPDATE orders SET note = 'private'")
+    shops.query("b", "ALTER TABLE orders RENAME note TO other")
+    await shops.run("b")
+    await shops.run("b")
+    assert shops.read_copy() == "a1 a8"
+    assert not any(b"private" in file.read_bytes() for file in shops.folder.glob("out.db*"))
+
+
+async def test_files_are_read_once(shops: Shops) -> None:
+    shops.spec |= {"mode": "incremental", "source": {"plugin": "csv", "path": "{target.db}-*.csv"}}
+    for names in (["a-1", "a-2", "b-1"], ["b-2"], []):
+        for name in names:
+            (shops.folder / f"{name}.csv").write_text(f"id,note\n{name[-1]},x\n")
+        await shops.run()
+    assert shops.read_copy() == "a1 a2 b1 b2"
+
+
+@pytest.mark.parametrize("sink", SINKS)
+async def test_each_row_is_stored_once_if_two_nodes_run_a_shard(
+    shops: Shops, request: pytest.FixtureRequest, sink: str
+) -> None:
+    shops.use_sink(request, sink, mode="append")
+    shops.spec |= INCREMENTAL
+    for key in (9, 10):
+        shops.add_rows("a", key)
+        job = await shops.plan()
+        await asyncio.gather(shops.run_job(job), shops.run_job(job))
+    await shops.run_job(replace(job, load_ms=100))  # the status does not tell that it is done
+    assert shops.read_copy() == "a1 a8 a9 a10 b1"
+
+
+class Api:
+    """An API with three pages of one row. The last page of the targets in `hanging` never comes."""
+
+    def __init__(self) -> None:
+        self.requests: list[str] = []
+        self.hanging = {"a"}
+
+    async def answer(self, request: web.BaseRequest) -> web.Response:
+        page = int(request.query.get("page", 1))
+        self.requests.append(f"{request.path[1:]}{page}")
+        if page == 3 and request.path[1:] in self.hanging:
+            await asyncio.Event().wait()
+        rows = [{"id": page}] if page > int(request.query.get("since", 0)) else []
+        return web.json_response({"rows": rows, "next": page + 1 if rows and page < 3 else None})
+
+
+@pytest.fixture
+async def api(shops: Shops) -> AsyncIterator[Api]:
+    api = Api()
+    async with RawTestServer(api.answer) as server:
+        source = {"plugin": "http", "url": f"http://127.0.0.1:{server.port}/{{target.db}}", "records": "rows"}
+        params = {"page": "{cursor}", "since": "{since}"}
+        shops.spec |= INCREMENTAL | {"source": source | {"params": params, "next": "next"}}
+        shops.host = dataclasses.replace(shops.host, cadence=Cadence(commit_seconds=0, report_seconds=0))
+        yield api
+
+
+@pytest.mark.parametrize("is_same_run", [True, False])
+async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, api: Api, is_same_run: bool) -> None:
+    job = await shops.plan()
+    reports = list[JobReport]()
+    attempt = JobRun(JobPlugins(job, shops.host), shops.host, reports.append)
+    running = asyncio.create_task(attempt.run())
+    await wait_until(lambda: reports and reports[-1].reached == 1 and reports[-1].counts.read == 5)
+    attempt.control.request_stop(StopReason.DRAIN)
+    await running
+    assert (reports[-1].state, shops.read_copy()) == ("stopped", "b1 b2 b3")
+    api.hanging.clear()
+    await shops.run_job(job if is_same_run else await shops.plan())
+    assert (api.requests.count("a2"), shops.read_copy()) == (1, "a1 a2 a3 b1 b2 b3")
+
+
+@pytest.mark.usefixtures("api")
+async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops) -> None:
+    shops.write_list("a")
+    shops.spec |= {"limits": {"timeout": 0.1}, "retry": {"attempts": 1}}
+    assert "limits.timeout" in (await shops.run("a")).errors[0][1]
+
+
+def test_shards_cover_all_digests_evenly() -> None:
+    shards = cut_shards(["1", "2", "3", "4", "e"], 2)
+    assert [(shard.key, shard.end) for shard in shards] == [("0-3", 2), ("3-g", 3)]
