@@ -146,6 +146,7 @@ class TablePlanner(planning.RunPlanner):
             task_generation=job.generation,
             reset=job.stream_resets.get("*", 0),
             reload=job.reload,
+            warnings=[],
         )
         stream = planning.choose_generation(self._facts, stream, state)
         cursor = state.cursor if state and planning.continues_stream(stream, state) else None
@@ -165,7 +166,8 @@ class TablePlanner(planning.RunPlanner):
         plugins = self._plugins.derive_plugins(job)
         if not stream.name:
             plugins = await planning.narrow_to_only_stream(plugins, source)
-            stream = replace(plugins.facts.job.stream or stream, reset=stream.reset, reload=stream.reload)
+            if keyed := plugins.facts.job.stream:
+                stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:

@@ -308,7 +308,8 @@ async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, a
     assert (reports[-1].state, shops.read_copy()) == ("stopped", "b1 b2 b3")
     api.hanging.clear()
     await shops.run_job(job if is_same_run else await shops.plan())
-    assert (api.requests.count("a2"), shops.read_copy()) == (1, "a1 a2 a3 b1 b2 b3")
+    assert shops.read_copy() == "a1 a2 a3 b1 b2 b3"
+    assert api.requests.count("a1") == (1 if is_same_run else 2), api.requests  # the new run asks for newer rows
 
 
 @pytest.mark.usefixtures("api")
