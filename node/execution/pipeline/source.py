@@ -33,8 +33,9 @@ class ShardSource:
 
     @property
     def repeats_batches(self) -> bool:
-        """Whether reading the committed batches again gives the same counts."""
-        return not self._plugins.facts.job.letters and self._plugins.facts.source_class.deterministic
+        """Whether reading the committed batches again gives the same counts. A target would read them all."""
+        facts = self._plugins.facts
+        return not (facts.job.letters or facts.job.target) and facts.source_class.deterministic
 
     async def open(self, resume: Position, sinks: ShardSinks) -> tuple[Source, CollectContext]:
         """Create the plugin, and the context with which it gives its records in the best form for these sinks."""
