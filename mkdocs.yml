@@ -62,6 +62,7 @@ nav:
           - Files to database: guides/files-to-database.md
           - Cron, CI and containers: guides/cron-and-containers.md
           - Python and notebooks: guides/python-and-notebooks.md
+          - A source in ten lines of Python: guides/python-source.md
           - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Many hosts: guides/many-hosts.md
@@ -125,6 +126,7 @@ nav:
           - Logins, JavaScript and downloads: plugins/web-sessions.md
           - Singer, Airbyte and programs: plugins/programs.md
           - The fields transform: plugins/fields.md
+          - The python source: plugins/python-source.md
           - The python transform: plugins/python.md
           - The schema transform: plugins/schema.md
           - Benchmark plugins: plugins/bench.md

@@ -9,6 +9,7 @@
     encoding/    encodes batches for a sink in another process
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
     http/        a source for REST APIs, and a sink for webhooks
+    python/      a source that is a Python function
     sql/         the source and the sink for SQL databases
     duckdb/, mysql/, postgresql/, sqlite/
                  the dialects of `sql`, and change data capture for MySQL and PostgreSQL

@@ -32,6 +32,17 @@ class NanosecondText(str):
     value_type: Type
 
 
+def is_frame(data: object) -> bool:
+    """Check for a DataFrame or an Arrow stream."""
+    pandas = sys.modules.get("pandas")
+    polars = sys.modules.get("polars")
+    return bool(
+        hasattr(data, "__arrow_c_stream__")
+        or (pandas and isinstance(data, pandas.DataFrame | pandas.Series))
+        or (polars and isinstance(data, polars.LazyFrame))
+    )
+
+
 def to_mapping(row: object) -> Mapping[Any, Any] | None:
     """Return the fields of a mapping, a named tuple, a dataclass or a row of sqlite3; None for anything else.
 

@@ -10,7 +10,6 @@ import collections
 import contextlib
 import importlib.util
 import inspect
-import sys
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping, Sized
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,7 @@ import msgspec
 from collect_node.client.child import ChannelClosed, CopyProcess
 from collect_node.client.errors import InvalidInput
 from collect_node.client.profiles import ColumnProfile
-from collect_node.client.rows import normalize_field, normalize_row, to_mapping
+from collect_node.client.rows import is_frame, normalize_field, normalize_row, to_mapping
 from collect_node.plugin.data import Record
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node.plugin.packing import ValueCodec
@@ -42,17 +41,6 @@ _ACCEPTED = "an iterable of dicts, a DataFrame of pandas or Polars, or an object
 _VALUES = ValueCodec()
 _spent = collections.deque[object](maxlen=16)
 """The iterators from which failed copies have taken rows. Most iterators do not support weak references."""
-
-
-def is_frame(data: object) -> bool:
-    """Check for a DataFrame or an Arrow stream."""
-    pandas = sys.modules.get("pandas")
-    polars = sys.modules.get("polars")
-    return bool(
-        hasattr(data, "__arrow_c_stream__")
-        or (pandas and isinstance(data, pandas.DataFrame | pandas.Series))
-        or (polars and isinstance(data, polars.LazyFrame))
-    )
 
 
 def check_data(data: object, sink: object) -> None:

@@ -293,7 +293,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         network: These rules, for other connections.
         programs: The programs that the plugin may start, by name.
         functions: The Python functions that the plugin may run, each with the folder in which its path begins.
-        hides_values: For transforms: this one or a later one masks or drops a field, so errors must show no value.
+        hides_values: For transforms and functions: this step or a later one hides a field, so errors show no value.
         task_key: For transforms: the key by which a sink upserts, if the task names it.
         needs_source_key: For transforms: a sink upserts by the primary key of the source, as `trace_key` has traced it.
         known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.

@@ -357,6 +357,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
         changes: For a source that `captures_changes`.
         interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
         is_preview: The records are only shown, as by `collect try`, so the source should store nothing.
+        is_sample: The task has a `limit`, so the node may stop reading after any batch.
 
     """
 
@@ -372,6 +373,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     changes: ChangeContext = ChangeContext()
     interrupted: bool = False
     is_preview: bool = False
+    is_sample: bool = False
 
 
 class Checkpoint(msgspec.Struct, frozen=True):

@@ -18,11 +18,13 @@ import traceback
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
+from pathlib import Path
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.msgpack import Ext
 
+from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.plugin.data import Record
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
@@ -35,6 +37,7 @@ SOCKET_SUFFIX = ".sock"
 """In the value of `collect copy --transform`, it marks the socket of a function that the calling process serves."""
 LIBRARY_FOLDERS = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}, "<frozen")
 """The beginnings of the file names of code that the user has not written."""
+_OWN_FOLDERS = (str(Path(__file__).parents[1] / "client"), str(Path(INTERNAL_ROOT, "plugins", "python")))
 MAX_MESSAGE_LENGTH = 300
 """Characters of an exception's text."""
 _STORABLE_CLASSES = frozenset({
@@ -49,7 +52,7 @@ _DECIMAL_HINT = 'exact numbers are Decimal, so write a factor as Decimal("1.19")
 
 
 class InvalidFunction(ValueError):
-    """The function cannot be a transform. The text says what to change."""
+    """The function cannot be used. The text says what to change."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -66,6 +69,12 @@ class FunctionFault:
     summary: str
     detail: str = ""
     is_fatal: bool = False
+
+    def describe(self, *, hides_values: bool) -> str:
+        """Return the message. An exception may spell a value in any way, so its text is left out if one is masked."""
+        if self.detail and hides_values:
+            return f"{self.summary}; its message is not shown, because it may contain a masked value"
+        return f"{self.summary}: {self.detail}" if self.detail else self.summary
 
 
 class _MessageCodec(ValueCodec):
@@ -100,14 +109,23 @@ def receive_message(connection: socket.socket) -> Any:
         return _MessageCodec().decode(stream.read())
 
 
-def describe_exception(error: BaseException, subject: str, *, is_fatal: bool = False) -> FunctionFault:
+def describe_exception(
+    error: BaseException, subject: str, *, is_fatal: bool = False, has_row: bool = True
+) -> FunctionFault:
     """Describe an exception of the user's code by its innermost line that is not part of a library."""
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.filename != __file__]
-    own = [frame for frame in frames if not _is_library_file(frame.filename)] or frames[:1]
+    callers = (__file__, *_OWN_FOLDERS)
+    frames = [
+        frame for frame in traceback.extract_tb(error.__traceback__)[1:] if not frame.filename.startswith(callers)
+    ]
+    own = (
+        [frame for frame in frames if not _is_library_file(frame.filename)]
+        or [frame for frame in frames if frame.name == subject]
+        or frames[:1]
+    )
     place = f" in {own[-1].filename}, line {own[-1].lineno}" if own else ""
     detail = " ".join(str(traceback.TracebackException.from_exception(error)).split())[:MAX_MESSAGE_LENGTH]
     hint = ""
-    if isinstance(error, AttributeError) and detail.startswith("'dict' object"):
+    if has_row and isinstance(error, AttributeError) and detail.startswith("'dict' object"):
         hint = f" ({_TABLE_HINT})"
     elif isinstance(error, TypeError) and "'decimal.Decimal'" in detail and "'float'" in detail:
         hint = f" ({_DECIMAL_HINT})"

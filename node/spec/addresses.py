@@ -121,6 +121,8 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
         return _build_server(address, "source")
     if address == STANDARD_STREAM:
         chosen = chosen or "jsonl"
+    if suffix == ".py" and not chosen:
+        raise InvalidAddress("name the function after the file, as in meters.py:read")
     if chosen not in SOURCE_FORMATS:
         raise _build_format_error(suffix, file_format, SOURCE_FORMATS)
     return _build_file(address, chosen) | ({"delimiter": "\t"} if (chosen, suffix) == ("csv", ".tsv") else {})

@@ -16,7 +16,7 @@ _PLUGIN_TITLES = {
     "jsonl": "JSON Lines", "sql": "SQL", "sqlalchemy": "SQL", "sqlite": "SQLite", "xml": "XML",
 }  # fmt: skip
 """Plugins that stand for no single system, and whose usual spelling is more than a capital first letter."""
-_PLACE_OPTIONS = ("connection", "url", "urls", "path", "program")
+_PLACE_OPTIONS = ("connection", "url", "urls", "path", "program", "function")
 _OBJECT_OPTIONS = (
     "table", "tables", "collection", "collections", "queue", "exchange", "routing_key", "hash", "list", "stream",
     "streams",

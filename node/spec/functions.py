@@ -15,7 +15,7 @@ DIGEST_MARK = "#"
 
 
 def get_function_name(table: PluginTable) -> str | None:
-    """Return the function that a transform runs, as `[exec] functions` names it."""
+    """Return the function that a source or a transform runs, as `[exec] functions` names it."""
     return str(table["function"]) if "function" in table and get_traits(table).runs_function else None
 
 
@@ -27,7 +27,7 @@ def list_function_offers(spec: TaskSpec) -> set[str]:
     """Return the offers that a node needs for the functions of a task."""
     return {
         format_offer(function, table.get("digest", ""))
-        for table in list_all_transforms(spec)
+        for table in (spec.source, *list_all_transforms(spec))
         if (function := get_function_name(table))
     }
 
@@ -35,7 +35,7 @@ def list_function_offers(spec: TaskSpec) -> set[str]:
 def pin_function(
     table: PluginTable, context: SpecContext, pointer: str, problems: SpecProblems, *, at_sites: bool
 ) -> None:
-    """Check that a node offers the function of a transform, and write the digest of its code into the table."""
+    """Check that a node offers the function of a plugin, and write the digest of its code into the table."""
     if (function := get_function_name(table)) is None:
         return
     offers = [offer.rpartition(DIGEST_MARK) for offer in sorted(context.programs) if DIGEST_MARK in offer]
@@ -43,7 +43,8 @@ def pin_function(
     given = table.get("digest")
     if context.tenant not in (None, UPSTREAM):
         message = "an isolated tenant cannot run Python functions"
-        problems.add(f"{pointer}/function", message, value=function, remedy="use the transform `fields`")
+        remedy = "use another source, such as `http`" if pointer.endswith("/source") else "use the transform `fields`"
+        problems.add(f"{pointer}/function", message, value=function, remedy=remedy)
     elif given in digests or (given and at_sites):
         return
     elif not digests:

@@ -27,7 +27,7 @@ _BEFORE_ROWS = ("", "from", "join", "lateral", "as", "materialized", "union", "a
 _QUERY_TABLE = re.compile(r"""\b(?:from|join)\s+(?:["`]?(\w+)["`]?\.)?["`]?(\w+)""", re.IGNORECASE)
 _PLACE_OPTIONS = (
     "urls", "program", "config", "database", "query", "params", "body", "parent", "keys", "member", "sheet", "s3",
-    "azure", "gcs", "sftp", "catalog",
+    "azure", "gcs", "sftp", "catalog", "function",
 )  # fmt: skip
 """With the address, the schema and the table, these say where the data is. Other options say how it is read."""
 

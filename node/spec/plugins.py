@@ -120,7 +120,7 @@ class PluginChecker:
         if not self.at_sites:
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
-        if role == "transform" and get_function_name(table):
+        if "function" in table and get_function_name(table):
             pin_function(table, self.context, pointer, problems, at_sites=self.at_sites)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites, mode=usage.mode)
         return plugin
@@ -269,7 +269,7 @@ class PluginChecker:
         if not (used := list_secrets(plugin.Options, given)):
             return
         tenant = self.context.tenant
-        binding = "" if "program" in given else " --host HOST"  # a program gets no secret that is bound to hosts
+        binding = "" if given.keys() & {"program", "function"} else " --host HOST"  # code gets no bound secret
         for name in used:
             if tenant == UPSTREAM and name not in self.context.secrets:
                 remedy = f"store it there with `collect secrets set`; {explain_grant(tenant, 'secrets', name[:64])}"

@@ -40,6 +40,7 @@ from collect_node.plugin.options import about
 from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.rotation import REFRESH_TOKEN
 from plugins.http.body import decode_json
+from plugins.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.records import messages
 
 MAX_STATE_BYTES = 256 << 10
@@ -64,16 +65,6 @@ class RecordMessage(NamedTuple):
 
 class StateMessage(NamedTuple):
     value: Any
-
-
-class ProgramCheckpoint(msgspec.Struct, array_like=True):
-    """A position. `batch`: counts the batches. `state`: as JSON. `rows`, `digest`: cover the rows after the state."""
-
-    batch: int = 0
-    state: str = "null"
-    rows: int = 0
-    digest: str = ""
-    done: bool = False
 
 
 class _Batcher:
@@ -176,7 +167,7 @@ class ProgramSource(Source[OptionsT]):
         """Raise a CollectError if the program has ended without an error, but its output was not complete."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        checkpoint = _load_checkpoint(context)
+        checkpoint = load_checkpoint(context)
         self.request = context.request
         self._is_typed = context.accepts_columns
         is_empty = True
@@ -369,17 +360,6 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
                 )
             chosen.update(names)
         return {name: entry for name, entry in named.items() if name in chosen}
-
-
-def _load_checkpoint(context: CollectContext) -> ProgramCheckpoint:
-    if context.resume is not None:
-        return msgspec.convert(context.resume, ProgramCheckpoint)
-    since = context.request.since
-    match None if since is None else since.value:
-        case [int(), str(state), int(), str(), bool()]:
-            return ProgramCheckpoint(state=state)
-        case user_state:  # none yet, or a user has set the state as the program prints it
-            return ProgramCheckpoint(state=to_json(user_state).decode())
 
 
 def parse_message(line: bytes, convert_constant: Callable[[str], Any] = str) -> Record | Rejected:

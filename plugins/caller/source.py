@@ -26,9 +26,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import about
 from collect_node.plugin.packing import ValueCodec
-from collect_node.plugin.values import count_special_numbers, to_json_value
+from collect_node.plugin.values import to_json_value
 from collect_node.schema.channel import FrameKind
 from plugins.reading.selection import RecordFilter, build_record_filter, check_field_exists
+from plugins.records.json_batches import convert_inferred_fields
 
 MANIFEST = "manifest.json"
 POLL_INTERVAL = 0.01
@@ -123,8 +124,9 @@ class CallerSource(Source[CallerSourceOptions]):
                 records = Columns(rows.table[start:stop]) if isinstance(rows, Columns) else rows[start:stop]
                 size = part.size * (stop - start) // part.rows
                 batch = Batch("", records, position, first + stop, size, schema=schema)
-                if not context.accepts_columns:
-                    self._convert_inferred_fields(batch)
+                if not (context.accepts_columns or isinstance(records, Columns)):
+                    inferred = (field.name for field in schema.fields if field.inferred)
+                    convert_inferred_fields(records, inferred, self.context.count_changed_values)
                 yield _select_records(batch, selection) if selection and selection.keep else batch
                 position = batch.end
 
@@ -133,17 +135,6 @@ class CallerSource(Source[CallerSourceOptions]):
         if part.kind is FrameKind.TABLE:
             return _read_table(path, schema)
         return list(ValueCodec().decode(path.read_bytes()))
-
-    def _convert_inferred_fields(self, batch: Batch) -> None:
-        """The pipeline takes the values of an inferred field for JSON forms."""
-        if isinstance(batch.records, Columns):
-            return
-        for name in (field.name for field in batch.schema.fields if field.inferred):
-            for record in batch.records:
-                if type(value := record.get(name)) not in (str, int, bool, type(None)):
-                    record[name] = to_json_value(value)
-                    if count := count_special_numbers(value):
-                        self.context.count_changed_values(name, "NaN or infinity was stored as text", count)
 
 
 def _declare_floats(schema: Schema) -> Schema:

@@ -1,15 +1,15 @@
 """Converts the values of a batch to their JSON form, for the sinks that write JSON."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Type
+from collect_node.plugin import Batch, Columns, Record, Type
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
-from collect_node.plugin.values import JSON_CLASSES, to_json_value
+from collect_node.plugin.values import JSON_CLASSES, count_special_numbers, to_json_value
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
@@ -36,6 +36,18 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
         if count_changed and (count := _count_not_finite(values, field.type)):
             count_changed(field.name, "NaN or infinity was stored as text", count)
     return batch if records is batch.records else replace(batch, records=records)
+
+
+def convert_inferred_fields(
+    records: Sequence[Record], names: Iterable[str], count_changed: Callable[[str, str, int], None]
+) -> None:
+    """Give the values of these fields their JSON form in place, because `to_json_batch` takes them to have it."""
+    for name in names:
+        for record in records:
+            if type(value := record.get(name)) not in JSON_CLASSES:
+                record[name] = to_json_value(value)
+                if count := count_special_numbers(value):
+                    count_changed(name, "NaN or infinity was stored as text", count)
 
 
 def _are_json_values(values: Sequence[Any], declared: Type) -> bool:

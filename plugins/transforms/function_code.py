@@ -14,14 +14,16 @@ import importlib.util
 import re
 import sys
 import threading
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.platform.installation import INTERNAL_ROOT
+from collect_node.plugin import Retryable
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
+from collect_node.plugin.remedies import Phrase
 from plugins.options.decoding import find_nearest_name
 
 CALLER = "<caller>"
@@ -163,6 +165,33 @@ def _put_on_path(root: Path) -> None:
         _own_folders[:] = [folder, *(other for other in _own_folders if other != folder)]
         sys.path.extend(_own_folders)
     importlib.invalidate_caches()
+
+
+def get_allowed_folder(reference: str, allowed: Mapping[str, str]) -> str:
+    """Return the folder in which the path of a function begins. Raises Retryable if this node does not allow it."""
+    if reference not in allowed:
+        raise Retryable(
+            f"this node does not allow the function {reference!r}; "
+            "add it to [exec] functions in node.toml, and restart the node",
+            code="permission",
+        )
+    return allowed[reference]
+
+
+def read_pinned_code(reference: str, digest: str, allowed: Mapping[str, str]) -> FunctionCode:
+    """Return the code that a task was submitted with. Raises Retryable and InvalidFunction."""
+    code = FunctionCode(reference, get_allowed_folder(reference, allowed))
+    if code.digest != digest:
+        raise InvalidFunction(
+            f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
+            f"it: {Phrase('apply')}"
+        )
+    return code
+
+
+def locate_function(reference: str, allowed: Mapping[str, str]) -> str:
+    """Return the reference with an absolute path, which tells it from a file of the same name in another folder."""
+    return ascii(Path(allowed.get(reference, ""), reference).as_posix()) if ".py:" in reference else reference
 
 
 def find_digest(reference: str, folder: str) -> str:

@@ -40,6 +40,12 @@ def _track_call(call: Callable[[], T]) -> T:
         running_calls.remove(number)
 
 
+def watch_call(call: Future[T]) -> None:
+    """Count a call of any other thread as in progress until it has ended."""
+    running_calls.add(number := next(_call_numbers))
+    call.add_done_callback(lambda _: running_calls.remove(number))
+
+
 def take_turn(rows: Iterator[T]) -> Iterator[T]:
     """Yield rows for the time of one turn, and at least one."""
     ends_at = time.monotonic() + TURN_SECONDS

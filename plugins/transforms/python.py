@@ -39,8 +39,8 @@ from collect_node.plugin.functions import (
     send_message,
 )
 from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.remedies import SET_KEY, Phrase
-from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, FunctionCode
+from collect_node.plugin.remedies import SET_KEY
+from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder, read_pinned_code
 from plugins.transforms.function_threads import submit_call, take_turn
 
 if TYPE_CHECKING:
@@ -132,20 +132,10 @@ class PythonTransform(Transform[PythonOptions]):
     def _find_function(self) -> tuple[Hashable, Callable[[], LocalFunction | CallerFunction]]:
         """Return the key of the function's thread, and the call that loads the function there."""
         reference = self.options.function
-        if (folder := self.context.functions.get(reference)) is None:
-            raise Retryable(
-                f"this node does not allow the function {reference!r}; "
-                "add it to [exec] functions in node.toml, and restart the node",
-                code="permission",
-            )
         if reference.startswith(CALLER):
+            folder = get_allowed_folder(reference, self.context.functions)
             return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
-        code = FunctionCode(reference, folder)
-        if code.digest != self.options.digest:
-            raise InvalidFunction(
-                f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
-                f"it: {Phrase('apply')}"
-            )
+        code = read_pinned_code(reference, self.options.digest, self.context.functions)
         return code.choose_thread(self.context.functions), lambda: LocalFunction(code.load_function())
 
     def _call_in_thread(self, call: Callable[[], T]) -> T:
@@ -231,7 +221,4 @@ class PythonTransform(Transform[PythonOptions]):
         return replace(batch, records=records, rejected=given.rejected, schema=schema)
 
     def _describe_fault(self, fault: FunctionFault) -> str:
-        """The text of an exception may spell a value in any way, so it is left out if the value is to be masked."""
-        if fault.detail and self.context.hides_values:
-            return f"{fault.summary}; its message is not shown, because it may contain a masked value"
-        return f"{fault.summary}: {fault.detail}" if fault.detail else fault.summary
+        return fault.describe(hides_values=self.context.hides_values)

@@ -96,7 +96,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
             for name, url in CONNECTIONS.items()
         },
         programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"})
-        | {"transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
+        | {"meters.py:read#01", "transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
         as_caller="limit" in table,
     )
     try:

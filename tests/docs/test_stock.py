@@ -33,6 +33,7 @@ BLOCKS = {
     ("programs.md", "python"): 1,  # test_tasks.py
     ("python.md", "python"): 1,  # test_tasks.py
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py
+    ("python-source.md", "python"): 1,  # test_tutorials.py
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them

@@ -36,7 +36,12 @@ TIMED_OUT = 124
 @pytest.mark.slow
 @pytest.mark.parametrize("pages", TUTORIALS, ids=lambda pages: pages[-1])
 @pytest.mark.campaign(
-    "docs/sites.md", "*/files-to-database.md", "*/many-hosts.md", "*/filter-compute-mask.md", "examples/README.md"
+    "docs/sites.md",
+    "*/files-to-database.md",
+    "*/many-hosts.md",
+    "*/filter-compute-mask.md",
+    "*/python-source.md",
+    "examples/README.md",
 )
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one shell without a terminal, in a folder that has the examples. At the end, each job is run again."""
@@ -102,11 +107,11 @@ def _replace_patterns(text: str, replacements: Mapping[str, str]) -> str:
 
 
 def _block_to_script(kind: str, text: str) -> str:
-    """A block as a part of a shell script. A task goes into the file that its first line names."""
+    """A block as a part of a shell script. A task or a module goes into the file that its first line names."""
     if kind == "sh":
         lines = [line for line in text.splitlines() if not line.startswith(SKIPPED_PREFIXES)]
         return "\n".join([*lines, 'echo "exit code $?"', f"echo '{BLOCK_END_MARKER}'"])
-    if kind == "toml" and text.startswith("# "):
+    if kind in ("toml", "python") and text.startswith("# "):
         return f"cat > {text.split()[1]} <<'END'\n{text}END"
     return ""
 

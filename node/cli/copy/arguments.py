@@ -21,7 +21,7 @@ from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.change_events import choose_event_source
 from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
 from node.cli.copy.folders import explain_folder, is_local_folder, list_table_folders, locate_manifest
-from node.cli.copy.functions import add_functions
+from node.cli.copy.functions import add_functions, is_function_address
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
 from node.cli.inputs import parse_value
@@ -232,8 +232,7 @@ def build_task(
     if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
         sink.setdefault("schema", ALL_SCHEMAS)
     _set_write_mode(sink, arguments)
-    if arguments.incremental:
-        task |= {"mode": "incremental", "incremental": {"field": arguments.incremental}}
+    _set_cursor(task, arguments.incremental)
     if arguments.follow and not reads_offsets:
         _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
@@ -271,6 +270,14 @@ def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
 
 
+def _set_cursor(task: Table, column: str) -> None:
+    """Apply `--incremental`."""
+    if column and get_traits(task["source"]).runs_function:
+        raise UsageError("--incremental: a function keeps its own cursor in `state`; use --set mode=incremental")
+    if column:
+        task |= {"mode": "incremental", "incremental": {"field": column}}
+
+
 def _refuse_partial_replacement(task: Table, arguments: CopyArguments) -> None:
     if arguments.write_mode == "replace" and task.get("mode") == "incremental":
         raise UsageError(
@@ -300,7 +307,8 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
         selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
     if not is_shared or task["name"] != name:
         return
-    place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(task["source"].get("url") or task["source"].get("path")))
+    source = task["source"]
+    place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(source.get("url") or source.get("path") or source.get("function")))
     place = place if "://" in place else os.path.abspath(place)  # noqa: PTH100 -- links keep their names
     task["name"] = f"{name[:54].rstrip('-')}-{hash_value([place, *selection])[:8]}"
 
@@ -390,6 +398,8 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:
     if parse_caller_address(connection.url):
         return {"plugin": CALLER}
+    if role == "source" and not file_format and is_function_address(connection.url):
+        return {"plugin": "python", "function": connection.url}
     build = addresses.build_source if role == "source" else addresses.build_sink
     engine = "" if file_format else detect_database_format(connection.url)
     try:
@@ -437,6 +447,8 @@ def _name_source(address: str) -> str:
         return "stdin"
     if parse_caller_address(address):
         return "data"
+    if is_function_address(address):
+        return re.split(r"[./]", address.rpartition(":")[0].removesuffix(".py"))[-1] or "data"
     if address.endswith(f"/{MANIFEST_FILE}") and not is_pattern(address):
         folder = Path(os.path.abspath(address)).parent  # noqa: PTH100 -- links keep their names
         return decode_folder_name(folder.name) or "data"

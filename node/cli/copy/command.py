@@ -13,7 +13,9 @@ Text = Annotated[str, Parameter(show_default=False)]
 
 
 def copy_data(
-    source: Annotated[Address, Parameter(help="A path, a URL, a connection, a task file, or - for standard input.")],
+    source: Annotated[
+        Address, Parameter(help="A path, a URL, a connection, a task file, file.py:function, or - for standard input.")
+    ],
     sink: Annotated[Address, Parameter(help="A file, a folder, a URL, a connection, or - for standard output.")] = "",
     /,
     *,

@@ -1,5 +1,6 @@
 """The Python functions of `collect copy`. They are the caller's own code, so `node.toml` need not allow them."""
 
+import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,9 @@ from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
 from node.cli.copy.messages import JSON_REMEDY
 from node.cli.failures import UsageError
 from node.config.config import ExecConfig
+from node.spec.addresses import get_scheme
 from node.spec.functions import get_function_name
-from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest
+from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest, locate_function
 
 Table = dict[str, Any]
 
@@ -36,19 +38,35 @@ def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
 def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> ExecConfig:
     """Add the functions of the task that `node.toml` does not name. Raises UsageError if one cannot be read."""
     functions = config.functions | served
-    for table in _iter_transforms(task):
+    for role, table in [("source", _get_source(task)), *(("transform", step) for step in _iter_transforms(task))]:
         if (reference := get_function_name(table)) and REFERENCE.fullmatch(reference):
             try:
                 find_digest(reference, functions.setdefault(reference, str(Path.cwd())))
             except InvalidFunction as error:
-                raise UsageError(f"transform {reference}: {error}") from None
+                raise UsageError(f"{role} {reference}: {error}") from None
     return replace(config, functions=functions)
 
 
 def list_digests(config: ExecConfig, task: Table) -> list[str]:
-    """List the digests of the functions of a task. With other code, it is another copy."""
-    references = map(get_function_name, _iter_transforms(task))
-    return [find_digest(name, config.functions[name]) for name in references if name and name in config.functions]
+    """Identify the functions of a task. With other code, it is another copy, but an incremental source continues."""
+    source = _get_source(task)
+    tables = [*_iter_transforms(task), {} if task.get("mode") == "incremental" else source]
+    references = [name for name in map(get_function_name, tables) if name and name in config.functions]
+    return [*(find_digest(name, config.functions[name]) for name in references), *locate_source(config, source)]
+
+
+def locate_source(config: ExecConfig, source: Table) -> list[str]:
+    """Return the place of the source's function, if it has one."""
+    return [locate_function(function, config.functions)] if (function := get_function_name(source)) else []
+
+
+def is_function_address(address: str) -> bool:
+    """Check whether the source of a command is `path/file.py:name` or `module:name`."""
+    return bool(REFERENCE.fullmatch(address)) and not (get_scheme(address) or os.path.lexists(address))
+
+
+def _get_source(task: Table) -> Table:
+    return source if isinstance(source := task.get("source"), dict) else {}
 
 
 def _iter_transforms(task: Table) -> Iterator[Table]:

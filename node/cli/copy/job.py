@@ -22,7 +22,7 @@ from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import DraftTask, Table, find_default_schema
-from node.cli.copy.functions import allow_functions, list_digests
+from node.cli.copy.functions import allow_functions, list_digests, locate_source
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
@@ -180,7 +180,7 @@ def prepare_jobs(
             task=task,
             config=config,
             folder=_name_folder(folder, table, task),
-            origin=_hash_origin(task, piped=bool(piped)) + SAMPLE_SUFFIX * (task.spec.limit is not None),
+            origin=_hash_origin(task, config, piped=bool(piped)) + SAMPLE_SUFFIX * (task.spec.limit is not None),
             spool=folder / "output" if printed else None,
             is_piped=bool(piped) or task.spec.source["plugin"] == CALLER,
             scratch=scratch,
@@ -330,7 +330,8 @@ def _continues_output(table: Table, registry: Registry) -> bool:
     if not isinstance(source, dict):
         return False
     reads_offsets = issubclass(registry.find_source(str(source.get("plugin"))) or Source, ReadsOffsets)
-    return "incremental" in table or _follows_log(source) or (reads_offsets and table.get("mode") == "incremental")
+    has_state = reads_offsets or get_traits(source).runs_function
+    return "incremental" in table or _follows_log(source) or (has_state and table.get("mode") == "incremental")
 
 
 def _follows_log(source: Table) -> bool:
@@ -383,7 +384,7 @@ def _choose_shards(table: Table) -> int | None:
     return cores if cores > 4 else None
 
 
-def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
+def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
     """Digest what is copied. It is the same for one table and for all, as long as each keeps its name in the sink."""
     source: dict[str, Any] = task.spec.source
     is_lake = STREAM_PLACEHOLDER in str(source.get("path"))
@@ -393,6 +394,8 @@ def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
     keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
     is_renamed = (is_lake or table_option) and not keeps_names
     selection = [source.get(option) for option in ("query", "params", "body")]
+    if function := locate_source(config.exec, source):
+        selection += [function, source.get("config")]
     place = "-" if piped else locate_endpoint(source)
     place = CALLER if source["plugin"] == CALLER else place
     return files.hash_value([place, selection, task.spec.range, [table, names] if is_renamed else None])

@@ -75,8 +75,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
         host = find_host(table)
         if private := list_private_addresses(host):
             private_hosts[str(host)] = private
-        for secret in sorted(find_secret_names([table])):
-            credentials.append(f"collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
+        binding = "" if get_function_name(table) else f" --host {shlex.quote(host or 'HOST')}"
+        credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(find_secret_names([table]))]
     if private_hosts:  # in one step, because a second line `allow` would take the place of the first
         allowed = json.dumps(list(dict.fromkeys(itertools.chain(*private_hosts.values()))))
         hosts = " and ".join(private_hosts)
@@ -84,7 +84,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
     steps += [f"Store the credential: {command}" for command in credentials]
     for secret in sorted(find_secret_names([draft.table.get("transform"), draft.table.get("streams")])):
         steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
-    for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
+    for function in filter(None, map(get_function_name, [draft.table["source"], *draft.table.get("transform", ())])):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
     steps += [*takeover, *_list_submit_steps(draft, file)]
     return [*(f"  - {step}" for step in dict.fromkeys(steps)), *([CONNECTION_HINT] if private_hosts else [])]

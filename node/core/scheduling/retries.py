@@ -13,7 +13,17 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.core.scheduling.timing import compute_retry_delay
 
-TEMPORARY_CODES = ("unreachable", "timeout", "connection", "busy", "server", "worker-died", "http-429", "http-5")
+TEMPORARY_CODES = (
+    "unreachable",
+    "timeout",
+    "connection",
+    "busy",
+    "server",
+    "worker-died",
+    "http-429",
+    "http-5",
+    "exception",
+)
 """Beginnings of the codes of errors that go away by themselves."""
 _OUTAGE_CODES = (
     *TEMPORARY_CODES, "disk-full", "http-408", "io", "retryable", "role", "secret-command", "sink-io", "sink-node-lost",

@@ -461,7 +461,8 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
     plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
-    plugins += [PROGRAM_PREFIX + offer for offer in list_function_offers(spec)] if transforms else []
+    if transforms or "function" in spec.source:
+        plugins += [PROGRAM_PREFIX + offer for offer in list_function_offers(spec)]
     return TaskRequirements(
         plugins=frozenset(plugins),
         secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(list_connection_keys(spec)),

@@ -51,6 +51,7 @@ from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
+from node.spec.masks import hides_values
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
@@ -189,6 +190,8 @@ class JobPlugins:
         """Return the class of the source, and the context to initialize it with."""
         plugin_class = self.facts.source_class
         context = self._build_context(plugin_class, self.facts.spec.source, _RESERVED_KEYS, self.budget)
+        if "function" in self.facts.spec.source:
+            context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
         limits = self.facts.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
             context = self._add_concurrency(context)

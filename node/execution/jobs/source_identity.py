@@ -17,6 +17,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import drop_operational_options, has_keys_in_all_sinks, keeps_rows
+from node.spec.functions import get_function_name
 from node.spec.masks import hides_cursor, hides_field, hides_values
 from node.spec.model import split_path
 from node.spec.streams import choose_cursor_field, merge_stream_rules
@@ -26,6 +27,7 @@ from plugins.capabilities import IdentifiesServer, ServerIdentity
 from plugins.registry import PluginRegistry
 from plugins.tables.names import ALL_SCHEMAS, split_name
 from plugins.traits import get_traits
+from plugins.transforms.function_code import locate_function
 
 _ITERATIONS = 20_000
 """Of PBKDF2 (RFC 8018), so that the digest in a sink does not help to guess a password."""
@@ -48,6 +50,8 @@ async def draft_bookmarks(
     options = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, *source.stream_filters)}
     if is_piped:
         options |= {"path": "", "folder": ""}
+    elif function := get_function_name(table):
+        options["function"] = locate_function(function, source.context.functions)
     elif "://" not in (path := str(options.get("path", "://"))):
         root, relative = split_path(path)  # a link keeps its name, because it may lead to another file each day
         options["path"] = ascii((plugins.process_host.roots.folders[root] / relative).as_posix())
@@ -91,7 +95,7 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
 def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
     is_http = str(table.get("url") or table.get("path")).startswith(("http://", "https://"))
     account = [sorted(source.context.secrets), table.get("headers"), table.get("auth")]
-    if not ((is_http or get_traits(table).runs_program) and any(account)):
+    if not ((is_http or get_traits(table).runs_program or get_function_name(table)) and any(account)):
         return ""
     return hashlib.pbkdf2_hmac("sha256", hash_parts(account).encode(), salt.encode(), _ITERATIONS).hex()
 

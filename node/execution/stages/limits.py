@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
+    CollectContext,
     Retryable,
 )
 from node.execution.host.records import slice_records
@@ -55,6 +56,9 @@ class QuotaStage(Stage):
 
 class SampleStage(Stage):
     """The `limit` of a sample. Its source counts as read when so many records are written."""
+
+    def prepare_source(self, context: CollectContext) -> CollectContext:
+        return replace(context, is_sample=True)
 
     async def read(self, read_next: ReadBatch) -> Batch:
         if self._count_allowed_records() <= 0:

@@ -19,7 +19,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.spec.check import CheckedSpec, SpecChecker, limit_effort
 from node.spec.connections import extract_options, list_requests, make_connection_key
 from node.spec.effective import get_program_name
-from node.spec.functions import DIGEST_MARK
+from node.spec.functions import DIGEST_MARK, get_function_name
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
@@ -121,7 +121,7 @@ def _check_source(
                 message=f"the site has no root {root!r}",
                 remedy=f"declare [roots.{root}] in its node.toml",
             )
-        is_local = roots or get_program_name(source) or get_traits(source).is_synthetic
+        is_local = roots or get_program_name(source) or get_function_name(source) or get_traits(source).is_synthetic
         if not (is_local or policy.networks):
             remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
             yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)

@@ -48,6 +48,7 @@ _QUOTED = re.compile(r'".*"', re.DOTALL)
 _CAUSES = {
     "dead-letters": "too many records were rejected",
     "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
+    "exception": "a Python function has raised an exception",
     "field": "a field is missing or has an unusable value",
     MASK_KEY_CODE: "the value of a mask_key has changed (restore it)",
     "nothing-usable": "no record was usable",

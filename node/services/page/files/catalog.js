@@ -116,6 +116,7 @@ const SOURCES = [
   describeProgram('airbyte', 'Airbyte connector', 'A connector that is installed on the nodes'),
   describeProgram('singer', 'Singer tap', 'A tap that is installed on the nodes'),
   describeProgram('exec', 'Program', 'The JSON lines that a program prints'),
+  describeProgram('python', 'Python function', 'A generator that is installed on the nodes'),
   { ...describeProgram('bench', 'Sample data', 'Generated records, to try things out'), logo: 'grid grey' },
 ];
 

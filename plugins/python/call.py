@@ -1,0 +1,134 @@
+"""Runs the function of a source: a plain one in a thread of its own, and an `async def` on the event loop."""
+
+import asyncio
+import contextlib
+import inspect
+import time
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+from collect_node.plugin import Permanent
+from plugins.python.segments import RowSegments
+from plugins.transforms.function_threads import watch_call
+
+CLOSE_SECONDS = 2.0
+"""How long a job waits for the `finally` blocks of a function that it has stopped."""
+MAX_HUNG_THREADS = 100
+"""Nothing can stop a thread. With more, the node replaces the worker, which interrupts its other jobs."""
+_hung_threads: set[Future[int]] = set()
+
+
+def select_arguments(function: Any, offered: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of the offered arguments that the function takes. Raises Permanent if it needs others."""
+    try:
+        signature = inspect.signature(function)
+        takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values())
+        arguments = {name: value for name, value in offered.items() if takes_all or name in signature.parameters}
+        signature.bind(**arguments)
+    except (TypeError, ValueError) as error:
+        raise Permanent(
+            f"the function cannot be called ({error})",
+            remedy="write it as `def read(config, state)`; both parameters are optional, and must have these names",
+            code="function",
+        ) from None
+    return arguments
+
+
+def _abandon_thread(thread: ThreadPoolExecutor) -> None:
+    _hung_threads.add(end := thread.submit(int))
+    end.add_done_callback(_hung_threads.discard)
+    if len(_hung_threads) > MAX_HUNG_THREADS:
+        watch_call(end)
+
+
+class FunctionCall:
+    """One call, which adds its items to `segments`. It pauses at each full batch.
+
+    `error`: what has ended it. `active_at`: the monotonic time at which it has last yielded, or was continued.
+    """
+
+    def __init__(self, function: Callable[[], Any], segments: RowSegments) -> None:
+        self._function = function
+        self._segments = segments
+        self._thread = ThreadPoolExecutor(1, "source")
+        self._steps = self._run_function()
+        self._step: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self.has_ended = False
+        self.error: BaseException | None = None
+        self.active_at = time.monotonic()
+
+    async def advance(self, seconds: float) -> None:
+        """Let the function run until a batch is full or it ends, but wait no longer than this."""
+        if self._step is None or self._step.done():
+            self.active_at = time.monotonic()
+            self._step = asyncio.create_task(self._take_step())
+        await asyncio.wait([self._step], timeout=seconds)
+
+    async def _take_step(self) -> None:
+        try:
+            await anext(self._steps, None)
+        except BaseException as error:  # noqa: BLE001 -- the user's code may raise anything, also SystemExit
+            self.error = error
+            self.has_ended = True
+
+    async def _run_function(self) -> AsyncGenerator[None, None]:
+        is_async = inspect.isasyncgenfunction(self._function) or inspect.iscoroutinefunction(self._function)
+        result = self._function() if is_async else await self._call_in_thread(self._function)
+        if inspect.isawaitable(result):
+            result = await result
+        if result is None:
+            raise Permanent("the function returns nothing; give its rows with `yield`", code="function")
+        steps = self._read_on_loop(result) if isinstance(result, AsyncIterable) else self._read_in_thread(result)
+        async with contextlib.aclosing(steps):
+            async for _ in steps:
+                yield
+        self._segments.save_state(done=True)
+        self.has_ended = True
+
+    async def _read_on_loop(self, items: AsyncIterable[Any]) -> AsyncGenerator[None, None]:
+        async with contextlib.aclosing(items) if isinstance(items, AsyncGenerator) else contextlib.nullcontext():
+            async for item in items:
+                for _ in self._add_item(item):
+                    yield
+                await asyncio.sleep(0)  # the function may never wait
+
+    async def _read_in_thread(self, result: Any) -> AsyncGenerator[None, None]:
+        pauses = self._iter_pauses(result)
+        try:
+            while await self._call_in_thread(lambda: next(pauses, False)):
+                yield
+        except (GeneratorExit, asyncio.CancelledError):
+            await self._call_in_thread(pauses.close)
+            raise
+
+    def _iter_pauses(self, result: Any) -> Generator[bool, None, None]:
+        with contextlib.closing(result) if isinstance(result, Generator) else contextlib.nullcontext([result]) as items:
+            for item in items:
+                yield from (True for _ in self._add_item(item))
+
+    def _add_item(self, item: Any) -> Iterator[None]:
+        self.active_at = time.monotonic()
+        return iter([None]) if self._is_stopped else self._segments.add_item(item)
+
+    async def _call_in_thread(self, call: Callable[[], Any]) -> Any:
+        return await asyncio.wrap_future(self._thread.submit(call))
+
+    async def close(self) -> None:
+        """Stop the function, or else abandon its thread."""
+        self._is_stopped = True
+        try:
+            if not self.has_ended:
+                await asyncio.wait([asyncio.create_task(self._stop_steps())], timeout=CLOSE_SECONDS)
+        finally:
+            if not self.has_ended or self.error:
+                _abandon_thread(self._thread)
+            self._thread.shutdown(wait=False)
+
+    async def _stop_steps(self) -> None:
+        if self._step is not None:
+            self._step.cancel()
+            await asyncio.wait([self._step])
+        with contextlib.suppress(Exception, SystemExit):
+            await self._steps.aclose()

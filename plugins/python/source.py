@@ -1,0 +1,135 @@
+"""Reads the rows that a Python function yields. Its code is allowed and pinned like that of a transform."""
+
+import asyncio
+import contextlib
+import copy
+import functools
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Annotated
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectError,
+    Permanent,
+    PluginContext,
+    PluginOptions,
+    Position,
+    Retryable,
+    Source,
+)
+from collect_node.plugin.functions import InvalidFunction, describe_exception
+from collect_node.plugin.options import AnySecret, InvalidOption, about
+from plugins.python.call import FunctionCall, select_arguments
+from plugins.python.segments import RowsDiffer, RowSegments
+from plugins.reading.states import ProgramCheckpoint, load_checkpoint
+from plugins.records.json_batches import convert_inferred_fields
+from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS, read_pinned_code
+from plugins.transforms.function_threads import submit_call
+
+CHECKPOINT_SECONDS = 1.0
+"""How long a checkpoint waits for its commit at first. A commit may create a file, so a long run commits less often."""
+
+
+class PythonSourceOptions(PluginOptions, kw_only=True):
+    function: Annotated[
+        str,
+        about(
+            "The generator, as `path/file.py:name` or `module:name`. A node needs the same text in `[exec] functions`.",
+            "meters.py:read",
+        ),
+    ]
+    config: Annotated[
+        dict[str, AnySecret],
+        about("What the function gets as `config`.", {"host": "meter-7", "token": {"secret": "API_TOKEN"}}),
+    ] = {}
+    timeout: Annotated[float, about("Fail if the function yields nothing for this many seconds.", 60, gt=0)] = 600.0
+    digest: Annotated[
+        str, about("Identifies the code of the function. It is set when the task is submitted.", "5f0c1d2e3a4b6978")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        if not REFERENCE.fullmatch(self.function):
+            raise InvalidOption("function", "does not name a function", allowed=REFERENCE_FORMS)
+
+
+class PythonSource(Source[PythonSourceOptions]):
+    """The rows that a Python function yields."""
+
+    modes = frozenset({"full", "incremental"})
+    resumes_last_run = True
+    deterministic = False
+    defining_options = frozenset({"function", "config"})
+    operational_options = frozenset({"digest", "timeout"})
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        try:
+            code = read_pinned_code(self.options.function, self.options.digest, context.functions)
+            thread_key = code.choose_thread([self.options.function])
+            self._function = await asyncio.wrap_future(submit_call(thread_key, code.load_function))
+        except InvalidFunction as error:
+            raise Permanent(str(error), code="function") from None
+        self._began_at = self._committed_at = time.monotonic()
+        self._has_ended = False
+
+    @property
+    def needs_commit(self) -> bool:
+        interval = max(CHECKPOINT_SECONDS, (self._committed_at - self._began_at) / 10)
+        return not self._has_ended and time.monotonic() - self._committed_at >= interval * 0.9  # timers are not exact
+
+    async def acknowledge(self, position: Position) -> None:  # noqa: ARG002 -- the contract's
+        self._committed_at = time.monotonic()
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        checkpoint = load_checkpoint(context)
+        if context.request.all_sinks_upsert:
+            checkpoint.rows = 0
+        while not checkpoint.done:
+            try:
+                async with contextlib.aclosing(self._read_batches(context, checkpoint)) as batches:
+                    async for batch in batches:
+                        yield batch
+                checkpoint.done = True
+            except RowsDiffer as error:
+                if context.request.mode == "full":  # the next run starts over; an incremental one would continue here
+                    raise
+                self.context.warn(f"up to {checkpoint.rows:,} rows are stored twice, because {error}")
+                checkpoint.rows = 0
+
+    async def _read_batches(self, context: CollectContext, start: ProgramCheckpoint) -> AsyncGenerator[Batch, None]:
+        segments = RowSegments(context, start)
+        offered = {"config": copy.deepcopy(self.options.config), "state": segments.state}
+        arguments = select_arguments(self._function, offered)
+        call = FunctionCall(functools.partial(self._function, **arguments), segments)
+        timeout = self.options.timeout
+        try:
+            while True:
+                await call.advance(min(CHECKPOINT_SECONDS, timeout))
+                self._has_ended = call.has_ended
+                if batch := segments.take_batch():
+                    yield self._convert_values(batch, context)
+                elif not self._has_ended and time.monotonic() - call.active_at >= timeout:
+                    message = f"the function has yielded nothing for {timeout:g} s; check it, or raise `timeout`"
+                    raise Retryable(message, code="timeout")
+                if self._has_ended:
+                    break
+        finally:
+            await call.close()
+        if call.error is not None:
+            raise self._convert_exception(call.error)
+
+    def _convert_values(self, batch: Batch, context: CollectContext) -> Batch:
+        if not (context.accepts_columns or context.is_preview):
+            names = {name for row in batch.records for name in row}.difference(batch.schema.index_fields())
+            convert_inferred_fields(batch.records, names, self.context.count_changed_values)
+        return batch
+
+    def _convert_exception(self, error: BaseException) -> CollectError:
+        """A function may raise `Permanent` or `Retryable` itself."""
+        if isinstance(error, Permanent | Retryable):
+            return error
+        fault = describe_exception(error, self.options.function.rpartition(":")[2], has_row=False)
+        text = fault.describe(hides_values=self.context.hides_values)
+        return Permanent(text, code="function") if fault.is_fatal else Retryable(text, code="exception")
