@@ -21,13 +21,18 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
-from plugins.capabilities import BUFFER_SINK
+from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
 from plugins.options.decoding import build_schema, find_nearest_name
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
 KINDS = tuple(BASES)
+_INTERNAL_PLUGINS = {
+    ("sink", BUFFER_SINK): "plugins.site_buffer:SiteBufferSink",
+    ("transform", CONVERSION_TRANSFORM): "plugins.structure.conversions:ConversionTransform",
+}
+"""Every registry finds these, but does not list them."""
 
 
 class UnknownPlugin(Permanent):
@@ -129,8 +134,8 @@ class Registry:
     def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
         """Return the plugin class, or None if there is no working plugin of this name."""
         if (entry := self._entries.get((kind, name))) is None:
-            is_buffer = (kind, name) == ("sink", BUFFER_SINK)
-            return pkgutil.resolve_name("plugins.site_buffer:SiteBufferSink") if is_buffer else None
+            path = _INTERNAL_PLUGINS.get((kind, name))
+            return pkgutil.resolve_name(path) if path else None
         return entry.loaded or _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:

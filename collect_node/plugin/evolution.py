@@ -27,6 +27,7 @@ spelling is stored unreported.
 """
 
 import contextlib
+import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from decimal import Decimal
@@ -45,6 +46,7 @@ from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
+    SpecialHandler,
     build_converter,
     convert_value,
     has_python_form,
@@ -111,7 +113,7 @@ def holds_plain_text(field: Field | None) -> bool:
     return not field.inferred or bool(field.null_texts) or (field.native or ("",))[0] == "sqlite"
 
 
-def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
+def parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
     """Return the values as JSON, and the reasons of the misfits by index."""
     parsed = [JsonText(value) if type(value) is str else value for value in values]
     misfits = {}
@@ -122,6 +124,26 @@ def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
             except (ValueError, RecursionError):
                 misfits[index] = "it is not valid JSON"
     return parsed, misfits
+
+
+def convert_column(
+    values: list[Any], own: Type | None, target: Type, on_special: SpecialHandler
+) -> tuple[list[Any], dict[int, str]]:
+    """Return the values in the type `target`, and the reasons of the misfits by index. `own`: the declared type."""
+    convert = build_converter(target, on_special)
+    # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
+    is_plain = own in (None, target) or target.kind == "text"
+    decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
+    converted = list[Any]()
+    misfits = dict[int, str]()
+    for value in values:
+        try:
+            decoded = value if value is None or decode is None else decode(value)
+            converted.append(None if decoded is None else convert(decoded))
+        except (ValueError, TypeError, LookupError, RecursionError) as error:
+            misfits[len(converted)] = str(error)
+            converted.append(value)
+    return converted, misfits
 
 
 def _has_text_keys(field: Field | None, target: Type) -> bool:
@@ -475,7 +497,7 @@ class SchemaEvolution:
         pinned = column.name in self._fixed or name in self._overrides
         codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
         if self._parses_json(field, column):
-            values, codes = _parse_json_texts([value or None for value in values] if own is None else values)
+            values, codes = parse_json_texts([value or None for value in values] if own is None else values)
         earlier_type = column.type
         converted, misfits = self._convert_values(column, own, values)
         if misfits and field and own and not pinned:
@@ -531,19 +553,8 @@ class SchemaEvolution:
         self._changed_values = {key: count for key, count in self._changed_values.items() if key[0] != column.name}
         if (own is None or own.kind == column.type.kind) and has_python_form(values, column.type):
             return values, {}
-        convert = build_converter(column.type, lambda target, value: self._handle_special_value(column, target, value))
-        # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
-        is_plain = own in (None, column.type) or column.type.kind == "text"
-        decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
-        converted = list[Any]()
-        misfits = dict[int, str]()
-        for value in values:
-            try:
-                decoded = value if value is None or decode is None else decode(value)
-                converted.append(None if decoded is None else convert(decoded))
-            except (ValueError, TypeError, LookupError, RecursionError) as error:
-                misfits[len(converted)] = str(error)
-                converted.append(value)
+        on_special = functools.partial(self._handle_special_value, column)
+        converted, misfits = convert_column(values, own, column.type, on_special)
         if own is None and column.name not in self._overrides:
             if column.type.kind == "text":
                 blobs = sum(type(value) is bytes for value in values)

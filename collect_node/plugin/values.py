@@ -260,10 +260,11 @@ def _convert_instant(target: Type, value: Any) -> dt.date | str:
     nanoseconds = times.parse_instant(value.strip()) if isinstance(value, str) else times.count_nanoseconds(value)
     if nanoseconds % (times.DAY if target.kind == "date" else NANOSECONDS[target.unit]):
         raise ValueError("it would be rounded")
-    return _build_instant(target.kind, nanoseconds)
+    return build_instant(target.kind, nanoseconds)
 
 
-def _build_instant(kind: str, nanoseconds: int) -> dt.date | str:
+def build_instant(kind: str, nanoseconds: int) -> dt.date | str:
+    """Return the Python form of a date, a datetime or a timestamp, from its nanoseconds since 1970."""
     try:
         moment = None if nanoseconds % 1000 else times.EPOCH + dt.timedelta(microseconds=nanoseconds // 1000)
     except OverflowError:

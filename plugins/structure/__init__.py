@@ -8,8 +8,11 @@
 
     inventory        selects the source's tables, and finds those that cannot be read or followed
     catalog          lists the constraints, indexes and triggers of a database
-    row_checks       searches the source's rows for values that the sink cannot take
-    value_changes    recognizes the values that it takes, but of which it drops a part
+    conversions      gives values the form of the sink's columns, for the plan, the load and the comparison
+    value_trial      converts the source's values as the load will, and reports what is changed or rejected
+    value_changes    recognizes the values that the sink takes, but of which it drops a part
+    rule_trial       tries the converted values on the sink's checks, unique indexes and special types
+    row_checks       lets the source's server search for orphans, and for values that it cannot send exactly
     rehearsal        tries the statements in PostgreSQL, and rolls them back
 
     prepared         the route for a sink that has the application's tables

@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -56,6 +56,43 @@ class Finding(msgspec.Struct, frozen=True):
         return pattern == self.name or fnmatchcase(self.name, pattern)
 
 
+class ValueFinding(NamedTuple):
+    """What may happen to a value. `problem` follows "a row has". The default `remedy` is to correct the rows."""
+
+    severity: Severity
+    kind: str
+    problem: str
+    remedy: str = ""
+
+    def describe_rows(self, table: str, column: str, count: int, example: str = "") -> Finding:
+        """Return the finding for the `count` rows with such a value."""
+        remedies = {"note": "", "loss": "correct the rows in the source", "obstacle": advise_correction(table)}
+        message = count_rows(count, self.problem + example)
+        return Finding(self.severity, self.kind, f"{table}.{column}", message, self.remedy or remedies[self.severity])
+
+
+def count_rows(count: int, problem: str) -> str:
+    return f"1 row has {problem}" if count == 1 else f"{count:,} rows have {problem}"
+
+
+def advise_correction(table: str) -> str:
+    return f"correct the rows in the source, or leave the table out with {format_exclusion(table)}"
+
+
+class Conversion(msgspec.Struct, frozen=True, kw_only=True):
+    """How the values of the source's `column` get the type `target`; see `conversions`.
+
+    `unit`: that of the numbers which stand for times; "" if the plan has seen none. `time_digits`: the fractional
+    digits that the sink keeps; -1 for a date. `padded_length`: the source pads bytes to this length with zeros.
+    """
+
+    column: str
+    target: str
+    unit: str = ""
+    time_digits: int = 0
+    padded_length: int = 0
+
+
 class CatalogEntry(msgspec.Struct, frozen=True):
     """An object in the catalogue of a database, such as a constraint, an index or a trigger.
 
@@ -102,6 +139,7 @@ class TablePair(msgspec.Struct, frozen=True):
     skipped_columns: tuple[str, ...] = ()
     rows: int | None = None
     log_gap: str = ""
+    conversions: tuple[Conversion, ...] = ()
 
 
 class SequencePair(msgspec.Struct, frozen=True, kw_only=True):

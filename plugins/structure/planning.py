@@ -9,7 +9,7 @@ from plugins.sql.database import Database
 from plugins.structure.emoji import restore_defaults, restore_members
 from plugins.structure.inventory import Inventory, is_own_table, take_inventory
 from plugins.structure.plan import Finding, StructurePlan
-from plugins.structure.prepared import match_names, plan_prepared
+from plugins.structure.prepared import match_names, plan_prepared, try_prepared_values
 from plugins.structure.same_mysql import plan_same_mysql
 from plugins.structure.same_postgresql import plan_same_postgresql
 from plugins.structure.translation import plan_translation
@@ -29,13 +29,16 @@ def explain_unsupported_pair(source: str, sink: str) -> str:
     )
 
 
-async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[str] = ()) -> StructurePlan:
+async def plan_structure(
+    source: Database, sink: Database, *, exclude: Sequence[str] = (), accept: Sequence[str] = ()
+) -> StructurePlan:
     """Find all that will not arrive, and write the statements for the rest. Neither database is changed.
 
     Args:
         source: A connection of its own, outside of a transaction.
         sink: The same, and it may write. The two systems must pass `explain_unsupported_pair`.
         exclude: Names or patterns of the source's tables to leave out.
+        accept: Names or patterns of the losses that the user accepts. They choose the units of times.
 
     Raises:
         Permanent: An entry of `exclude` matches no table.
@@ -46,6 +49,7 @@ async def plan_structure(source: Database, sink: Database, *, exclude: Sequence[
     partners = await _find_partners(source, sink, [*inventory.tables, *inventory.left_out], sink_tables)
     if partners.keys() & inventory.tables:
         plan = await plan_prepared(source, sink, inventory, partners, sink_tables)
+        await try_prepared_values(source, sink, inventory, plan, accept)
     else:
         plan = await _plan_new_tables(source, sink, inventory)
         if sink_tables:

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -14,11 +14,13 @@ from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, choose_schema, quote_table
 from plugins.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion
 from plugins.structure.postgresql_rights import find_default_privileges
-from plugins.structure.row_checks import Reference, check_values, find_orphans
+from plugins.structure.row_checks import Reference, find_orphans
+from plugins.structure.rule_trial import RuleTrial
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
 from plugins.structure.sink_rows import find_sink_rows
 from plugins.structure.sink_sequences import plan_sink_sequences
+from plugins.structure.value_trial import ColumnTrial, describe_values, try_columns
 
 _SPELLINGS = {"boolean": "true", "datetime": "2024-03-31T02:30:00", "timestamp": "2024-03-31T02:30:00Z"}
 """The kinds that a copy writes as another text than the source does."""
@@ -96,13 +98,32 @@ async def _pair_table(
                 plan.findings.append(replace(finding, severity="obstacle", message=message, remedy=remedy))
             else:
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
-    targets = [(own[column], partner.columns[other].field) for column, other in pair.columns.items()]
-    plan.findings += await check_values(source, sink, name, targets)
-    for described, target in targets:
-        if target.type.kind == "text" and (example := _SPELLINGS.get(described.value_type.kind)):
-            message = f"the sink's column is text, and gets values that are spelled like {example}"
-            remedy = "change the type of either column"
-            plan.findings.append(Finding("loss", "type", f"{name}.{described.name}", message, remedy))
+
+
+async def try_prepared_values(
+    source: Database, sink: Database, inventory: Inventory, plan: StructurePlan, accepted: Sequence[str]
+) -> None:
+    """Choose the conversions for the tables of a plan, and add what the load would change or reject."""
+    partners = await sink.catalog.describe_tables(choose_schema(sink), [pair.sink for pair in plan.tables])
+    for index, pair in enumerate(plan.tables):
+        described = inventory.tables[pair.source]
+        relation = await describe_values(source, pair.source, described)
+        columns = partners[pair.sink].columns
+        trials = {
+            name: ColumnTrial((source, sink), pair.source, relation.columns[name], columns[other].field, accepted)
+            for name, other in pair.columns.items()
+        }
+        async with contextlib.aclosing(RuleTrial(sink, pair, columns)) as rules:
+            await rules.choose_rules(source, described, [name for name in trials if trials[name].keeps_values_apart])
+            plan.findings += [*await try_columns(source, relation, [*trials.values()], rules), *rules.findings]
+        conversions = {name: trial.choose_conversion() for name, trial in trials.items()}
+        plan.tables[index] = replace(pair, conversions=(*filter(None, conversions.values()),))
+        for name, trial in trials.items():
+            example = _SPELLINGS.get(described.columns[name].value_type.kind)
+            if example and trial.target.type.kind == "text" and not conversions[name]:
+                message = f"the sink's column is text, and gets values that are spelled like {example}"
+                remedy = "change the type of either column"
+                plan.findings.append(Finding("loss", "type", f"{pair.source}.{name}", message, remedy))
 
 
 async def _refresh_views(sink: Database, plan: StructurePlan) -> None:

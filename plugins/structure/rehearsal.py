@@ -86,7 +86,7 @@ def withdraw_statements(plan: StructurePlan, refused: Mapping[DdlStatement, Perm
     ]
 
 
-def explain_refusal(error: Permanent) -> str:
+def explain_refusal(error: Exception) -> str:
     """Return the server's own words."""
     return str(getattr(error.__cause__, "message", None) or error)
 

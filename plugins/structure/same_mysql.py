@@ -46,7 +46,7 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
     for name in inventory.tables:
         await planner.add_table(name)
         columns = inventory.tables[name].columns.values()
-        planner.plan.findings += await check_values(source, sink, name, [(each, each.field) for each in columns])
+        planner.plan.findings += await check_values(source, name, [(each, each.field) for each in columns])
     await planner.add_programs(await read_programs(source, inventory))
     plan = planner.plan
     counted = await read_table_counters(source)

@@ -15,14 +15,14 @@ from collect_node.plugin.values import ZERO_DATE
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql import types as postgresql_types
 from plugins.sql.database import TIME_KINDS, Column, Database, TableSchema
-from plugins.sql.reading.probing import probe_fields
-from plugins.sql.reading.relation import build_relation, has_null_key
+from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.tokens import walk_tokens
 from plugins.sqlite.virtual_tables import parse_virtual_table
 from plugins.structure.inventory import Inventory
 from plugins.structure.parsing import ParsedField, ParsedForeignKey, ParsedIndex, ParsedTable, parse_index, parse_table
 from plugins.structure.plan import Finding
-from plugins.structure.row_checks import Reference, check_values
+from plugins.structure.row_checks import Reference
+from plugins.structure.value_trial import ColumnTrial, describe_values, try_columns
 
 MAX_INDEX_BYTES = 2600
 """What an entry of a B-tree in PostgreSQL is certain to hold."""
@@ -78,6 +78,7 @@ class SourceTable:
     parsed: ParsedTable
     columns: dict[str, SourceColumn]
     key: tuple[str, ...]
+    relation: Relation
 
     def list_whole_columns(self, index: ParsedIndex) -> list[SourceColumn]:
         """List the columns whose whole values an index holds."""
@@ -139,16 +140,15 @@ class SourceTables:
 
     async def _read_table(self, name: str, described: TableSchema, parsed: ParsedTable) -> SourceTable:
         source = self._source
-        relation = build_relation(source, (None, name), described, (), children=True)
-        probed = {field.name: field for field in (await probe_fields(source, relation, is_final=False)).fields}
+        relation = await describe_values(source, name, described)
         definitions = {column.name: column for column in parsed.columns}
-        table = SourceTable(name, parsed, {}, described.primary_key)
+        table = SourceTable(name, parsed, {}, described.primary_key, relation)
         if await has_null_key(source, relation.source, described.columns, table.key):
             table.key = ()
             message = "its primary key has NULL in some rows, so it becomes a unique index"
             self.findings.append(Finding("note", "primary-key", name, message))
         for own in described.columns.values():
-            field = probed.get(own.name, own.field)
+            field = relation.columns[own.name].field
             if own.value_type.kind == "decimal" and field.type.kind in ("int64", "float64"):
                 field = replace(field, type=types.DECIMAL)  # the application may write other numbers later
             target = Field(own.name, field.type, own.nullable and own.name not in table.key)
@@ -228,11 +228,13 @@ class SourceTables:
 
     async def _check_rows(self, sink: Database, table: SourceTable) -> None:
         """A column with zero dates must allow NULL in their place, unless it is part of the primary key."""
-        targets = []
+        source = self._source
+        trials = []
         for column in table.columns.values():
             may_be_zero = column.target.type.kind in TIME_KINDS and column.name not in table.key
-            targets.append((column.described, replace(column.target, nullable=column.target.nullable or may_be_zero)))
-        findings = await check_values(self._source, sink, table.name, targets)
+            target = replace(column.target, nullable=column.target.nullable or may_be_zero)
+            trials.append(ColumnTrial((source, sink), table.name, table.relation.columns[column.name], target))
+        findings = await try_columns(source, table.relation, trials)
         self.findings += findings
         with_rows = {finding.subject for finding in findings if finding.kind == "zero-date"}
         for column in table.columns.values():

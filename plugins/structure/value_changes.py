@@ -7,50 +7,56 @@ Another spelling of the same value is no loss: the spaces in JSON, the capitals 
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
 from collect_node.plugin import Field
 from collect_node.plugin.duplicate_keys import has_duplicate_keys
 from plugins.sql.database import Database
+from plugins.structure.plan import ValueFinding
 
 _OFFSET = re.compile(r":\d\d(\.\d*)? ?[+-][0:]*[1-9][\d:]*\s*$")
 
 
 class ValueChange(NamedTuple):
-    """One way in which a column changes values.
+    """One way in which a column changes values. `applies_to` checks a text."""
 
-    `kind` and `remedy`: as in a `Finding`. `problem`: follows "a row has". `applies_to`: checks the text of a value.
-    `patterns`: each such text is LIKE one of them.
-    """
-
-    kind: str
-    problem: str
-    remedy: str
+    finding: ValueFinding
     applies_to: Callable[[str], object]
-    patterns: Sequence[str]
+
+    def changes(self, value: object) -> bool:
+        """Check any value, and the items of an array."""
+        if isinstance(value, list):
+            return any(map(self.changes, value))
+        return isinstance(value, str) and bool(self.applies_to(value))
 
 
 _DUPLICATE_KEYS = ValueChange(
-    "duplicate-keys",
-    "a JSON object that repeats a key, of whose values the sink's column keeps only one",
-    "correct the rows in the source, or give the sink a column that keeps the text",
+    ValueFinding(
+        "loss",
+        "duplicate-keys",
+        "a JSON object that repeats a key, of whose values the sink's column keeps only one",
+        "correct the rows in the source, or give the sink a column that keeps the text",
+    ),
     has_duplicate_keys,
-    ["%,%"],
 )
 _TRAILING_SPACES = ValueChange(
-    "trailing-spaces",
-    "spaces at the end, which the sink's CHAR column cannot tell from its padding",
-    "correct the rows in the source, or make the sink's column a VARCHAR",
+    ValueFinding(
+        "loss",
+        "trailing-spaces",
+        "spaces at the end, which the sink's CHAR column cannot tell from its padding",
+        "correct the rows in the source, or make the sink's column a VARCHAR",
+    ),
     lambda text: text.endswith(" "),
-    ["% "],
 )
-_TIME_OFFSET = ValueChange(
-    "time-offset",
-    "a time with an offset, which would arrive in UTC in a column without a time zone",
-    "correct the rows in the source, or give the sink's column a time zone",
+TIME_OFFSET = ValueChange(
+    ValueFinding(
+        "loss",
+        "time-offset",
+        "a time with an offset, which would arrive in UTC in a column without a time zone",
+        "correct the rows in the source, or give the sink's column a time zone",
+    ),
     _OFFSET.search,
-    ["%:%+%", "%:%-%"],
 )
 
 
@@ -62,7 +68,7 @@ def choose_value_change(source: Database, sink: Database, given: Field, target: 
         return _DUPLICATE_KEYS if is_text or is_json else None
     if is_text and target.is_padded and not given.is_padded:
         return _TRAILING_SPACES
-    return _TIME_OFFSET if is_text and target.type.kind == "datetime" else None
+    return TIME_OFFSET if is_text and target.type.kind == "datetime" != given.type.kind else None
 
 
 def _get_declaration(field: Field) -> str:

@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, Record
-from collect_node.plugin.arrow import list_python_values
+from collect_node.plugin import Batch, Field, Permanent, Record, Type, parse_type
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
+from collect_node.plugin.values import convert_value, to_json_value
 from collect_node.plurals import format_count
 from node.cli.failures import format_json
 from node.cli.migrate.endpoints import Endpoints
@@ -18,8 +18,9 @@ from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from plugins.diff.comparison import compare_batches
 from plugins.diff.results import ComparisonResult, RowDifference
-from plugins.structure.plan import Finding, TablePair
-from plugins.structure.value_changes import ValueChange, choose_value_change
+from plugins.structure.conversions import convert_batch, list_values
+from plugins.structure.plan import Conversion, Finding, TablePair, ValueFinding
+from plugins.structure.value_changes import choose_value_change
 
 CONCURRENT_TABLES = 4
 """Each has a connection to the source and one to the sink."""
@@ -81,6 +82,10 @@ class TableComparer:
                 return result
             if not rows.key or any(key.keys() != {*rows.key} for key in keys):
                 return None
+            if conversions := self._index_key_conversions(name, rows):
+                fields = (await rows.source.describe_stream(name)).schema.index_fields()
+                if not all(_is_reversible(conversions[column], fields[column]) for column in conversions):
+                    return None
             values = [[key[field] for field in rows.key] for key in keys]
             size = MAX_SOUGHT_KEYS if rows.seeks and rows.copy.seeks else len(values)
             total = ComparisonResult()
@@ -93,8 +98,17 @@ class TableComparer:
                     total.counts[kind] = total.counts.get(kind, 0) + count
             return total
 
+    def _index_key_conversions(self, name: str, rows: StreamRows) -> dict[str, Conversion]:
+        return {each.column: each for each in self._tables[name].conversions if each.column in rows.key}
+
     async def _compare_selection(self, name: str, rows: StreamRows, selection: RowSelection) -> ComparisonResult:
         source = self._read_source(name, rows, selection)
+        conversions = self._index_key_conversions(name, rows)
+        if conversions and selection.keys is not None:
+            keys = [dict(zip(rows.key, key, strict=True)) for key in selection.keys]
+            batch = Batch(name, keys, None, None, schema=(await rows.source.describe_stream(name)).schema)
+            converted = convert_batch(batch, [*conversions.values()]).records
+            selection = RowSelection(keys=[to_json_value([*key.values()]) for key in converted])
         result = await compare_batches(source, rows.read_sink(selection), rows.copy, rows.key, selection=selection)
         count, reason = rows.rejected
         if count:
@@ -104,23 +118,32 @@ class TableComparer:
             self._add_caveat(kind, f"{name}.{substitute.column}".removesuffix("."), substitute.message)
         if result.differences and rows.key:
             fields = (await rows.source.describe_stream(name)).schema.index_fields()
-            result.differences = [replace(row, key=_spell_source_key(row.key, fields)) for row in result.differences]
+            result.differences = [
+                replace(row, key=_spell_source_key(row.key, fields, conversions)) for row in result.differences
+            ]
         return result
 
     async def _read_source(self, name: str, rows: StreamRows, selection: RowSelection) -> AsyncIterator[Batch]:
-        """Also look for the values that the sink has changed in a way that the comparison does not see."""
+        """Convert the rows as the load does, and look for the losses that a comparison does not see."""
         source = self._endpoints.source
         sink = self._endpoints.sink
         stored = {sink.fold_case(field.name): field for field in rows.copy.schema.fields}
+        conversions = self._tables[name].conversions
+
+        def report_loss(column: str, finding: ValueFinding) -> None:
+            if finding.severity == "loss":
+                self._add_caveat(finding.kind, f"{name}.{column}", f"the source has {finding.problem}", finding.remedy)
+
         async with contextlib.aclosing(rows.read_source(selection)) as batches:
-            async for batch in batches:
+            async for given in batches:
+                batch = convert_batch(given, conversions, report_loss) if conversions else given
+                if conversions and batch.rejected:
+                    raise Permanent(f"table {name}: {batch.rejected[0].reason}; correct it in the source", code="value")
                 for field in batch.schema.fields:
                     target = stored.get(sink.fold_case(field.name))
                     change = target and choose_value_change(source, sink, field, target)
-                    if change and _has_changed_value(_list_values(batch, field.name), change):
-                        self._add_caveat(
-                            change.kind, f"{name}.{field.name}", f"the source has {change.problem}", change.remedy
-                        )
+                    if change and change.changes(list_values(batch, field.name)):
+                        report_loss(field.name, change.finding)
                 yield batch
 
     def _add_caveat(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
@@ -128,26 +151,23 @@ class TableComparer:
         self.caveats[finding.name] = finding
 
 
-def _list_values(batch: Batch, name: str) -> Iterable[object]:
-    if isinstance(batch.records, Columns):
-        return list_python_values(batch.records.table[name])
-    return (record.get(name) for record in batch.records)
+def _is_reversible(conversion: Conversion, given: Field) -> bool:
+    """Check that a key of the sink tells that of the source. Otherwise the table can only be compared whole."""
+    return not given.inferred and {given.type.kind, parse_type(conversion.target).kind} == {"text", "binary"}
 
 
-def _has_changed_value(values: Iterable[object], change: ValueChange) -> bool:
-    return any(
-        _has_changed_value(value, change) if isinstance(value, list) else change.applies_to(value)
-        for value in values
-        if isinstance(value, str | list)
-    )
-
-
-def _spell_source_key(key: Record, fields: Mapping[str, Field]) -> Record:
+def _spell_source_key(key: Record, fields: Mapping[str, Field], conversions: Mapping[str, Conversion]) -> Record:
     """Return a key as the source and its log have it. Text is compared as the type that it has in the sink."""
     spelled = dict(key)
     for name, value in key.items():
         kind = fields[name].type
-        if kind.kind == "text" and value is not None:
+        if value is None or (name in conversions and not _is_reversible(conversions[name], fields[name])):
+            continue
+        if name in conversions and kind.kind == "binary":
+            spelled[name] = to_json_value(str(value).encode().ljust(conversions[name].padded_length, b"\0"))
+        elif name in conversions:
+            spelled[name] = convert_value(value, Type("binary")).decode(errors="replace")
+        elif kind.kind == "text":
             is_short_uuid = kind.length == UUID_DIGITS and len(str(value)) > UUID_DIGITS
             spelled[name] = str(value).replace("-", "") if is_short_uuid else str(value)
     return spelled

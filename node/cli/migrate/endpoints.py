@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
+from msgspec.structs import replace
+
 from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.files import detect_database_format
@@ -17,12 +20,14 @@ from node.cli.tasks.trial import open_job
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import build_trial_job
 from node.spec import addresses
+from plugins.capabilities import CONVERSION_TRANSFORM
 from plugins.changes.log import LogSource
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import locate_sink_table
 from plugins.registry import Registry
 from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
+from plugins.structure.conversions import ConversionTransform
 from plugins.structure.inventory import choose_schema
 from plugins.structure.planning import explain_unsupported_pair
 from plugins.tables.names import INTERNAL_PREFIX
@@ -82,6 +87,7 @@ class Endpoints:
         self._addresses = {"source": arguments.source, "sink": arguments.sink}
         self._scratch = scratch
         self.registry = Registry.from_entry_points()
+        self.registry.add("transform", CONVERSION_TRANSFORM, ConversionTransform)  # the private nodes offer it
         self._connections = {role: resolve_address(role, address) for role, address in self._addresses.items()}
         self._settings: dict[str, Any] = {f"{role}.timeout": STATEMENT_SECONDS for role in self._addresses}
         self._contexts: dict[str, PluginContext] = {}
@@ -153,10 +159,16 @@ class Endpoints:
     def format_copy(
         self, record: MigrationRecord, tables: Collection[str], upserted: Collection[str] = ()
     ) -> CopyArguments:
-        """Return the arguments that copy, or compare, these tables of the source. All but `upserted` are replaced."""
+        """Return the arguments that copy these tables of the source. All but `upserted` are replaced."""
         others = [glob.escape(name) for name in self.source_tables if name not in tables]
         settings = {"name": "migration", "source.exclude": [f"{INTERNAL_PREFIX}*", *others]}
         return self._format_arguments(self._list_table_settings(record, tables, upserted) | settings)
+
+    def format_comparison(self, record: MigrationRecord) -> CopyArguments:
+        """Leave out the conversions. The comparison applies them itself, to learn what they lose."""
+        tables = [replace(table, conversions=()) for table in record.plan.tables]
+        unconverted = replace(record, plan=replace(record.plan, tables=tables))
+        return self.format_copy(unconverted, {table.source for table in tables})
 
     def format_follow(self, record: MigrationRecord, *, watches: bool = False) -> CopyArguments:
         """Return the arguments that follow the log. `watches`: for a second reader, which leaves nothing behind."""
@@ -175,9 +187,11 @@ class Endpoints:
         rules: dict[str, dict[str, Any]] = {glob.escape(name): {"mode": "upsert"} for name in upserted}
         settings: dict[str, Any] = {"sink.schema": schema} if (schema := self.choose_sink_schema(record)) else {}
         for table in record.plan.tables:
-            if table.skipped_columns and table.source in tables:
-                step = {"plugin": "fields", "drop": [*table.skipped_columns]}
-                rules.setdefault(glob.escape(table.source), {})["transform"] = [step]
+            steps = [{"plugin": "fields", "drop": [*table.skipped_columns]}] if table.skipped_columns else []
+            if table.conversions:
+                steps.append({"plugin": CONVERSION_TRANSFORM, "columns": msgspec.to_builtins([*table.conversions])})
+            if steps and table.source in tables:
+                rules.setdefault(glob.escape(table.source), {})["transform"] = steps
         return settings | {"streams": rules} if rules else settings
 
     def _format_arguments(

@@ -173,9 +173,8 @@ class Migrator:
 
     async def _compare_and_cut_over(self, stack: contextlib.AsyncExitStack) -> list[Finding]:
         """Return what stands against the switch."""
-        names = [table.source for table in self._plan.tables]
         self._display.begin_step("Comparing all rows")
-        job = self._endpoints.build_job(self._endpoints.format_copy(self._record, names))
+        job = self._endpoints.build_job(self._endpoints.format_comparison(self._record))
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
         plugins = build_plugins(ShardPlan(key="0"))  # a plan would ask for each table whether the databases differ
         comparer = TableComparer(self._endpoints, plugins, self._plan.tables, self._display.count_rows)

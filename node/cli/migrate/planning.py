@@ -47,7 +47,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         publication=arguments.publication,
         exclude=[*arguments.exclude],
         accept=[*arguments.accept],
-        plan=await plan_structure(source, sink, exclude=arguments.exclude),
+        plan=await plan_structure(source, sink, exclude=arguments.exclude, accept=arguments.accept),
         definitions=definitions,
         existing=await list_drop_statements(sink),
     )

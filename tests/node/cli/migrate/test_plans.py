@@ -88,7 +88,8 @@ def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) 
 
 
 def test_what_cannot_be_proven_is_an_obstacle(postgresql: str) -> None:
-    source = create_database(postgresql, "CREATE TABLE files (name bytea, content text, id bytea)")
+    source = create_database(postgresql, "CREATE TABLE files (name bytea, content int, id bytea)")
+    run_psql(source, r"INSERT INTO files VALUES ('\xff', 1, uuid_send(gen_random_uuid()))")
     sink = create_sink(postgresql, "CREATE TABLE files (name text, content bytea, id uuid)")
     report = read_report(source, sink, "--accept", "*", code=1)
     assert list_problems(report) == ["bytes:files.name", "bytes:files.content", "bytes:files.id"]
@@ -146,7 +147,7 @@ def test_a_publication_must_have_whole_tables(postgresql_logical: str) -> None:
 @pytest.mark.campaign
 def test_rows_that_the_sink_refuses_are_named_when_following(postgresql_logical: str) -> None:
     source = create_database(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-    sink = create_sink(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 2))")
+    sink = create_sink(postgresql_logical, "CREATE TABLE t (id int PRIMARY KEY, top int DEFAULT 2, CHECK (id < top))")
     assert "the sink has refused" in run_migration(source, sink, "--follow", code=1)
     run_migration(source, sink, "--give-up")
 
