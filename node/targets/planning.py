@@ -1,5 +1,6 @@
 """Reads the list of targets for a run, stores what has changed, and cuts the list into shards."""
 
+import asyncio
 import itertools
 import math
 from collections.abc import Sequence
@@ -19,6 +20,8 @@ from node.targets.scope import TARGETS_PER_NODE
 from node.targets.store import TargetStore
 from plugins.tables.scopes import hash_scope
 
+LIST_TIMEOUT = 900.0
+"""Seconds."""
 MAX_SHARDS = 64
 TARGETS_PER_SHARD = 8
 """The targets that a shard runs at once by default. With fewer, a few slow ones would hold up the rest of it."""
@@ -29,7 +32,8 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     store = TargetStore(plugins)
     stored = {listed.target.id: listed for listed, _ in await store.read_targets()}
     try:
-        targets = await read_targets(plugins)
+        async with asyncio.timeout(LIST_TIMEOUT):
+            targets = await read_targets(plugins)
     except Exception as error:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise

@@ -107,7 +107,7 @@ class _TargetJob(JobRun):
         if self.control.stop_reason is not StopReason.TIMEOUT or self.plugins.facts.spec.limits.timeout:
             return super()._describe_early_stop()
         error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
-        return {"state": "failed", "code": "timeout", "error": error}
+        return {"state": "failed", "code": "timeout", "error": error, "retryable": False}
 
 
 class _JobEnded(Exception):
@@ -170,7 +170,7 @@ class TargetRun:
         plugins.is_run_reading = self._is_reading
         planner = TablePlanner(self._task.facts, plugins, may_continue=may_continue)
         is_first_pass = not self.status.rows
-        await self._run_call(plugins, planner.plan_tables, lambda: planner.step)
+        await self._run_call(plugins, lambda: planner.plan_tables(self.status.tables), lambda: planner.step)
         for state in planner.finished if is_first_pass else ():
             self._record_table(plugins, state)
         for stream in planner.failed:
@@ -205,7 +205,8 @@ class TargetRun:
     async def _copy_table(self, table: PlannedTable) -> Checkpoint:
         """Read and publish a table, and return where it has ended. Raises _JobEnded."""
         facts = table.plugins.facts
-        if table.plan and len(table.plan.shards) == 1 and not facts.job.origin and may_commit_at_once(facts):
+        is_new = self.attempt == 1 and not facts.job.origin
+        if table.plan and len(table.plan.shards) == 1 and is_new and may_commit_at_once(facts):
             try:
                 return await self._run_solo(table, is_unplanned=True)
             except _JobEnded as ended:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import CONCURRENCY_HINT, JobCounts, JobReport
 from node.core.scheduling.timing import compute_retry_delay
@@ -43,7 +44,7 @@ async def run_targets_job(
             return await control.wait_interruptibly(lambda: plan_targets(plugins)) or {"state": "stopped"}
         case "shard":
             return await TargetShard(plugins, control, emit).run()
-        case _:  # each target was published by itself
+        case _:  # each target is published by itself, and none is warmed up
             return {"state": "done"}
 
 
@@ -112,6 +113,9 @@ class TargetShard:
     def _start_targets(self) -> None:
         while self._retries and self._retries[0][0] <= self._now():
             self._queue.append(heapq.heappop(self._retries)[1:])
+        quota = self._plugins.facts.byte_quota
+        if quota is not None and self._totals.bytes > max(quota, self._plugins.process_host.cadence.commit_bytes):
+            self._control.request_stop(StopReason.DRAIN)  # a quota only keeps a shard from starting
         places = 0 if self._control.stop_reason else self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
         while self._queue and len(self._running) < places:
             name, attempt = self._queue.popleft()
@@ -150,7 +154,9 @@ class TargetShard:
             status = replace(status, error=failure.error, fault=failure.fault or Fault(code=failure.code))
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
-        self._statuses[name] = self._unsaved[name] = status
+        self._statuses[name] = status
+        if not any(failure.code == "superseded" for failure in run.failures):  # the status of the newer run stays
+            self._unsaved[name] = status
         if not any(self._schedule_retry(run, failure) for failure in run.failures):
             self._count_end(status)
 
@@ -163,7 +169,8 @@ class TargetShard:
             since = self._throttled_since[name] = now if run.totals.written else self._throttled_since.get(name, now)
             may_retry = now + (failure.after or 0) - since < (failure.give_up_after or 0)
         else:
-            may_retry = failure.retryable and run.attempt < (retry.attempts or DEFAULT_ATTEMPTS)
+            is_temporary = failure.retryable or failure.code == CURSOR_MOVED  # another node may have had this shard
+            may_retry = is_temporary and run.attempt < (retry.attempts or DEFAULT_ATTEMPTS)
         if may_retry:
             delay = compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
             heapq.heappush(self._retries, (now + delay, name, run.attempt + (not is_throttled)))
@@ -204,5 +211,6 @@ class TargetShard:
             for text, (name, others) in self._warnings.items()
         )
         read = self._totals.read + sum(run.totals.read + run.progress.read for run in self._running.values())
-        totals = replace(self._totals, read=read, warnings=warnings, targets=targets)
+        written = self._totals.written + sum(run.status.rows + run.progress.written for run in self._running.values())
+        totals = replace(self._totals, read=read, written=written, warnings=warnings, targets=targets)
         return {"counts": JobCounts(*msgspec.structs.astuple(totals)), "initial_records": 0, "reached": self._ended}

@@ -80,14 +80,17 @@ class TablePlanner(planning.RunPlanner):
         self.finished: list[TableState] = []
         self.failed: list[StreamPlan] = []
 
-    async def plan_tables(self) -> None:
+    async def plan_tables(self, known: dict[str, str]) -> None:
+        """`known`: the tables of earlier runs, with their labels. The user is told if one of them is gone."""
         async with self._plugins.open_source() as source:
             if not planning.collects_several_streams(self._facts, source):
                 await self._read_states({"": ""})
                 await self._bind_combined_streams(source)
                 await self._plan_table(source, self._choose_only_stream(source))
                 return
-            await self._read_states(planning.assign_stream_labels(self._plugins, await source.list_streams()))
+            labelled = {name: StreamState(StreamPlan(name, label)) for name, label in known.items() if name}
+            earlier = self._plugins.derive_plugins(replace(self._facts.job, stream_states=labelled))
+            await self._read_states(planning.assign_stream_labels(earlier, await source.list_streams()))
             chosen = await self.choose_streams(source)
             self._hints["full_streams"] = sum(stream.mode == "full" and not stream.status for stream in chosen)
             self.failed += [stream for stream in chosen if stream.status == "failed"]

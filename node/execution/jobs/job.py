@@ -167,7 +167,7 @@ class JobRun:
     async def _dispatch_job(self) -> dict[str, Any]:
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
-        if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish"):
+        if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish", "warm"):
             return {**await load_extension("targets:job")(self.plugins, self.control, self._emit)}
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
