@@ -118,7 +118,7 @@ def may_commit_at_once(facts: JobFacts) -> bool:
     if not has_sink or job.past is None or job.resume is not None or job.letters:
         return False
     source = facts.registry.get_source(facts.source)
-    is_repeatable = source.replayable and not (source.acknowledges or facts.captures_changes)
+    is_repeatable = source.replayable and not ((source.acknowledges and not job.target) or facts.captures_changes)
     needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
     return is_repeatable and not (needs_key_table or has_placeholder(facts.spec.sink[0]))
 

@@ -431,8 +431,13 @@ class SqlSink(
         async with await connect_sink_reader(self.context, allow_hidden_rows=True) as db:
             table = await db.catalog.describe_table(schema, name)
             where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
+            values: Sequence[Any] = ()
+            if table and self.context.scope.column in table.columns:
+                own = SchemaManager(db, self.context).own_rows
+                where = f"WHERE {own.text}"
+                values = own.values
             first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
-            has_rows = table is not None and bool(await db.fetch_rows(first_row))
+            has_rows = table is not None and bool(await db.fetch_rows(first_row, *values))
             place = await locate_state(db, schema)
             if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)

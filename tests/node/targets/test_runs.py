@@ -246,6 +246,25 @@ async def test_masks_must_match_in_each_target_and_hide_its_cursor(shops: Shops)
     assert not any(b"private" in file.read_bytes() for file in shops.folder.glob("out.db*"))
 
 
+async def test_an_empty_input_is_refused_only_where_it_would_replace_rows(shops: Shops) -> None:
+    shops.spec["source"] = {"plugin": "json", "path": "{target.db}.json"}
+    (shops.folder / "a.json").write_text('[{"id": 1}]')
+    await shops.run("b")
+    for name in "ab":
+        (shops.folder / f"{name}.json").write_text("[]")
+    await shops.run("a")
+    assert shops.read_copy() == "a1"
+
+
+async def test_small_targets_share_commits_if_the_table_can_tell_them_apart(shops: Shops) -> None:
+    shops.query("out", "CREATE TABLE orders (_target TEXT COLLATE NOCASE, id INTEGER, note TEXT)")
+    await shops.run()
+    shops.write_list("b", c="b", A="b")
+    await shops.run("A")
+    assert shops.read_copy() == "a1 a8 b1 c1"
+    assert shops.query("out", "SELECT staging FROM _collect_tables WHERE run LIKE '%-002-%'") == [("",), ("",)]
+
+
 async def test_files_are_read_once(shops: Shops) -> None:
     shops.spec |= {"mode": "incremental", "source": {"plugin": "csv", "path": "{target.db}-*.csv"}}
     for names in (["a-1", "a-2", "b-1"], ["b-2"], []):
