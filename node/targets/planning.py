@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ LIST_TIMEOUT = 900.0
 MAX_SHARDS = 64
 TARGETS_PER_SHARD = 8
 """The targets that a shard runs at once by default. With fewer, a few slow ones would hold up the rest of it."""
+_SAME_DIGEST = "its id has the same digest as that of another target; give it another id"
 
 
 async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
@@ -38,6 +39,7 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
         return previous, build_failure_fields(error, "", plugins)["error"]
+    targets = [*_separate_digests(targets, stored)]
     entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
     now_ms = int(plugins.process_host.clock() * 1000)
     for target in targets:
@@ -45,6 +47,18 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
         await store.write_list(changed)
     return targets, ""
+
+
+def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Iterator[Target]:
+    """Two ids with one digest would share their state. The newer one fails, under an id with a digest of its own."""
+    owners = {hash_scope(name): name for name in stored}
+    for target in targets:
+        owners.setdefault(hash_scope(target.id), target.id)
+    for target in targets:
+        name = target.id
+        while owners.setdefault(hash_scope(name), name) != name:
+            name = f"({name})"
+        yield target if name == target.id else Target(name, error=_SAME_DIGEST)
 
 
 async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:

@@ -183,9 +183,9 @@ class TargetRun:
                 self._record_table(plugins, table.advance_state(await self._copy_table(table)))
             except _JobEnded as ended:
                 self._record_failure(stream.name, ended.report)
-        found = plugins.binder.found
-        names = BoundNames(found.columns, held_back=found.held_back) or None  # the others must match in each target
-        self.totals = self.totals.add(Totals(warnings=plugins.notices.pending.warnings, names=names))
+        names = plugins.binder.found
+        names = BoundNames(names.columns, held_back=names.held_back)  # the others must match in each target
+        self.totals = self.totals.add(Totals(warnings=plugins.notices.pending.warnings, names=names or None))
         return not (self.failures or all(table.state.stream.run for table in planner.tables))
 
     def _record_failure(self, name: str, report: JobReport) -> None:

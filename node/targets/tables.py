@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source
+from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source, WritesFiles
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import FixedPlan, Job
@@ -129,9 +129,10 @@ class TablePlanner(planning.RunPlanner):
         if identity is None:
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
+        is_accepted = self._past.accept_sink or job.target_resets.get(job.target, 0) > plan.reset
         if not (identity.belongs_to_task(self._past) or job.fingerprints) and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
-        elif plan.task_generation > job.generation and not self._past.accept_sink:
+        elif plan.task_generation > job.generation and not is_accepted:
             raise Permanent(
                 "it was written by a later version of this task, or by another task with the same name",
                 remedy=("to replace its rows, ", self._facts.suggest_rerun()),
@@ -161,6 +162,7 @@ class TablePlanner(planning.RunPlanner):
     async def _plan_table(self, source: Source, stream: StreamPlan) -> None:
         *_, state = self._stored[stream.name]
         if state and state.stream.run == self._run:
+            await self._repeat_publication(state.stream)
             self.finished.append(state)
             return
         if state and planning.continues_stream(stream, state.stream):
@@ -187,6 +189,16 @@ class TablePlanner(planning.RunPlanner):
         state = TableState(stream=before, template=self._template, address=self._address)
         is_hidden = await may_reveal_values(plugins, source)
         self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
+
+    async def _repeat_publication(self, stream: StreamState) -> None:
+        """A folder shows the files of a run after the atomic step, and a node may have died in between."""
+        if self._facts.get_sink_traits(0).has(WritesFiles):
+            job = replace(
+                self._facts.job, stream=stream.plan, generation=stream.plan.generation, origin=stream.published
+            )
+            plugins = self._plugins.derive_plugins(job)
+            async with plugins.open_sink(0) as sink:
+                await sink.publish(plugins.facts.build_summary(0, (), 0))
 
     def _require_usable_cursor(self, stream: StreamPlan, state: TableState) -> None:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
@@ -215,7 +227,7 @@ class TablePlanner(planning.RunPlanner):
         run = f"{format_run_instant(job.load_ms)}-{job.load_ms % 1000:03d}-{digest}"
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
-        begun = identity.run if identity and identity.run > history.run and identity.run.endswith(digest) else ""
+        begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
         if identity and identity.is_command and job.fingerprints and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             begun = "" if self._facts.needs_encryption else begun  # the key of its positions is gone

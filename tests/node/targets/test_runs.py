@@ -23,15 +23,18 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.targets.planning import cut_shards
+from plugins.files.outputs import MANIFEST_FILE
 from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.tables.scopes import hash_scope
 from state.facts import TargetTotals
 from tests.node.execution.conftest import JobHarness
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.waiting import wait_until
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
+COLLIDING_IDS = ("95fcaab9f940", "26862cf3730b")
 SINKS = ["sqlite", "folder", pytest.param("duckdb", marks=pytest.mark.slow), "postgresql", "mariadb"]
 
 
@@ -286,6 +289,26 @@ async def test_each_row_is_stored_once_if_two_nodes_run_a_shard(
         await asyncio.gather(shops.run_job(job), shops.run_job(job))
     await shops.run_job(replace(job, load_ms=100))  # the status does not tell that it is done
     assert shops.read_copy() == "a1 a8 a9 a10 b1"
+
+
+async def test_a_successor_completes_the_publication_of_a_folder(shops: Shops, request: pytest.FixtureRequest) -> None:
+    shops.use_sink(request, "folder")
+    job = await shops.plan()
+    await shops.run_job(job)
+    manifest = shops.folder / "out" / "a" / MANIFEST_FILE
+    manifest.unlink()
+    await shops.run_job(replace(job, load_ms=100))
+    assert (manifest.exists(), shops.read_copy()) == (True, "a1 a8 b1")
+
+
+async def test_a_new_id_cannot_take_the_digest_of_another(shops: Shops) -> None:
+    old, new = COLLIDING_IDS
+    assert hash_scope(old) == hash_scope(new)
+    shops.write_list(**{old: "a"})
+    await shops.run()
+    shops.write_list(**{new: "b"})
+    assert (await shops.run(f"({new})")).missing == 1
+    assert shops.read_copy() == f"{old}1 {old}8"
 
 
 class Api:
