@@ -17,7 +17,8 @@ records of a history also have `_table`, and `_sequence`, a number that rises fr
 
 Events. A sink that `publishes_changes` gets a history with more detail, from which it can build change events:
 `ChangeStep.key` and `ChangeStep.origin`, and in its records `OLD_ROW` and `LOG_POSITION`. Values are only omitted from
-updates, and only if their type `is_markable`; or if the row was gone before they could be read from the table.
+updates, and only if their type `is_markable`; or if the row was gone before they could be read from the table. A table
+does not start anew when a column is added or dropped.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -36,7 +37,7 @@ TABLE = "_table"
 SEQUENCE = "_sequence"
 OLD_ROW = "_collect_old_row"
 """With `ChangeContext.needs_old_rows`: the row before an update or a delete, if the log has it. Only a sink that
-`publishes_changes` gets it, and only if the task neither transforms rows nor names columns."""
+`publishes_changes` gets it, after the same transforms as the new row."""
 LOG_POSITION = "_collect_log_position"
 """With `ChangeContext.publishes`, if the log has numbers: the id of the transaction, the position of the change, and
 that of the previous commit. A delete and an insert at the same position are one update."""
@@ -58,6 +59,7 @@ class TableOrigin(msgspec.Struct, frozen=True, kw_only=True):
         schema: "" if the system has only databases.
         required: The columns that are NOT NULL.
         serial: The columns whose default is the next number of a sequence.
+        key_defaults: Each column of the key that has a default, with the SQL expression of that default.
 
     """
 
@@ -67,6 +69,7 @@ class TableOrigin(msgspec.Struct, frozen=True, kw_only=True):
     table: str
     required: tuple[str, ...] = ()
     serial: tuple[str, ...] = ()
+    key_defaults: tuple[tuple[str, str], ...] = ()
 
 
 class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -5,7 +5,7 @@ when it is full. Its batches are followed by a checkpoint, so each commit of the
 had. A transaction that is larger than a window spans several. It has no checkpoints within if the sink can `flush`.
 
 The catalogue is read every few seconds, because a log does not show everything: new tables, for example, or a column
-that was added with a default.
+that was added with a default. Events go on after a column is added or dropped, as with Debezium.
 
 An `Alteration` is applied to a mirror between two commits. The first marks the table as `altering`, and the second
 removes the mark. A task that resumes at the first cannot know how far the sink has got, so it loads the table again.
@@ -360,6 +360,8 @@ class LogFollower:
                 self._seen[event.table] += 1
                 if not self._was_delivered(event.table):
                     await self._truncate_table(event.table, state)
+            elif await self._waive_reload(event):
+                return
             elif event.table in self._dropped:
                 await self._stop_table(event.table, "dropped", _DROPPED_EARLY)
             elif state.load and state.ranges is None:
@@ -474,7 +476,8 @@ class LogFollower:
         load = _create_load_id()
         for name, info in self._catalog.items():
             if name in tables or not (self._dropped and self._task.may_alter(name)):  # the log may show a new name
-                await self._update_table(name, info, load)
+                is_waived = info.reload is not None and await self._waive_reload(info.reload)
+                await self._update_table(name, info._replace(reload=None) if is_waived else info, load)
 
     async def _stop_dropped_tables(self) -> None:
         """Stop the dropped tables whose last changes have been read."""
@@ -586,11 +589,29 @@ class LogFollower:
             return Reload(name, "the task was interrupted while it altered the copy", compatible=True)
         if rules.refreshed > state.refreshed:
             return Reload(name, "a full refresh was requested", compatible=True)
+        if self._has_published_rows(name) and state.version != info.version:
+            return None
         if state.load and state.ranges is not None and state.version not in (None, info.version):
             return Reload(name, "its definition has changed during the load", compatible=True)
         if state.load and info.keyless and state.ranges is not None and name not in self._loads.by_table:
             return Reload(name, "it has no key, so its interrupted load cannot continue")
         return None
+
+    def _has_published_rows(self, name: str) -> bool:
+        """Check whether all rows of a table have become events. Its load may still wait for those of other tables."""
+        state = self._position.tables.get(name)
+        return self._task.publishes and state is not None and (state.phase == "live" or state.ranges == [])
+
+    async def _waive_reload(self, reload: Reload) -> bool:
+        """Raise an alert in place of a load, and return True, if events can go on with the new columns."""
+        if not (reload.only_adds_or_drops and self._has_published_rows(reload.table)):
+            return False
+        context = self._source.context
+        await context.alert(
+            f"table {reload.table}: {reload.reason}, and the earlier messages lack the new values; "
+            f"to send all rows again, {context.refresh.narrow(reload.table)}"
+        )
+        return True
 
     async def _begin_load(self, reload: Reload, load: str) -> None:
         name = reload.table
@@ -736,8 +757,12 @@ class LogFollower:
         name, alteration = alter
         if name in self._dropped and not self._task.mirrors:  # there is nothing to load, and the changes go on
             return
+        keeps_names = not alteration.renamed
+        if keeps_names and not alteration.filled and self._has_published_rows(name):
+            self._source.context.report_schema_change(f"table {name}: {alteration.describe()}")
+            return
         reason = alteration.describe() + (f", and {obstacle}" if obstacle else "")
-        await self._handle_event(Reload(name, reason, compatible=alteration.is_compatible))
+        await self._handle_event(Reload(name, reason, alteration.is_compatible, only_adds_or_drops=keeps_names))
 
     async def _alter_copies(self) -> bool:
         """Apply the alterations whose marks were just committed. Returns whether there were any."""

@@ -49,13 +49,15 @@ class Reload(NamedTuple):
     """The table has changed in a way that the log does not describe row by row. `reason` is shown to the user.
 
     `compatible`: later changes still fit the visible copy, so it keeps getting them during the load. `refreshes`: the
-    copy has no rows to keep, so it may get new types; see `ChangeStep`.
+    copy has no rows to keep, so it may get new types; see `ChangeStep`. `only_adds_or_drops`: columns were added or
+    dropped, and nothing else is known to have changed. A task that `publishes` then raises an alert instead.
     """
 
     table: str
     reason: str
     compatible: bool = False
     refreshes: bool = False
+    only_adds_or_drops: bool = False
 
 
 class Alter(NamedTuple):

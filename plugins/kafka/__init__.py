@@ -6,6 +6,7 @@
     resolver     applies the network rules to each broker that a client connects to
     sink         writes records to topics, exactly once
     messages     the messages that the sink makes of a batch, and their encoding as plain JSON
+    large_rows   shortens or leaves out the changes that are too large for their topic
     topics       creates the topics of the sink, and finds out which messages they accept
     transactions commits messages together with their position, and fences other writers
     state        keeps the positions and the history of tasks in a compacted topic
@@ -21,6 +22,7 @@ Debezium's format of change events, in both directions:
 
     debezium_names      the names and the special values that the writer and the reader share
     debezium_spellings  spells the values of a column as Debezium does
+    debezium_keys       gives the columns of a key the schemas that Debezium does
     debezium_encoder    turns a batch of changes into messages
     debezium_columns    finds the type of a column in Debezium's schema, and parses its values
     debezium_decoder    turns one message into a change event

@@ -200,6 +200,8 @@ class DebeziumDecoder:
                 return ChangeEvent(payload.op, order)
             if (layout := own.layouts.get((key_fields, source.connector))) is None:
                 layout = EventLayout(own.row, key_fields, source.connector, self._placeholder)
+                if source.version == names.OWN_VERSION:  # our schemas do not tell which columns have defaults
+                    layout.filled = {*layout.schema.index_fields()}
                 own.layouts[key_fields, source.connector] = layout
             if payload.op == "d" and key is not None and payload.before is None:
                 payload.before = self._read_key(key_format, key_body)

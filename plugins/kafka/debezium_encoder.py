@@ -26,17 +26,16 @@ from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_ke
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from plugins.kafka import debezium_names as names
+from plugins.kafka.debezium_keys import choose_key_spelling
 from plugins.kafka.debezium_spellings import InexactValue, Spelling, choose_spelling, iter_parsed_texts
 from plugins.kafka.messages import Headers, Messages
 
-TRUNCATION_KEY = b'{"schema":null,"payload":null}'
-"""For a compacted topic, which refuses a message without a key. JsonConverter reads it as no key."""
 _MARKS = frozenset({CHANGE, CHANGED_AT, TABLE, SEQUENCE})
 _OPERATIONS = {"read": b"r", "insert": b"c", "update": b"u", "delete": b"d"}
 _SNAPSHOT_STATES = "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental"
 _NULL = b"null"
 _ENCODER = msgspec.json.Encoder()
-_TAIL = b'"transaction":null,"op":"%b","ts_ms":%d,"ts_us":%d,"ts_ns":%d}}'
+_TAIL = b'"transaction":null,"op":"%b","ts_ms":%d,"ts_us":%d,"ts_ns":%d}%b'
 
 
 def _list_parts(text: str) -> list[dict[str, Any]]:
@@ -74,6 +73,19 @@ _SCHEMA_ORDER = ("type", "fields", "items", "optional", "name", "version", "doc"
 """The order in which JsonConverter writes a schema. The bytes of a key decide its partition."""
 
 
+class EventFormat(NamedTuple):
+    """Whether the keys and the values of a topic have their schema. `has_old_keys`: see `StoredPosition`."""
+
+    key_schema: bool = True
+    value_schema: bool = True
+    has_old_keys: bool = False
+
+    @property
+    def truncation_key(self) -> bytes:
+        """The key for a compacted topic, which refuses a message without one. JsonConverter reads it as no key."""
+        return b'{"schema":null,"payload":null}' if self.key_schema else _NULL
+
+
 class _Table(NamedTuple):
     """All that decides the schemas of a table's messages. `label`: the start of their names."""
 
@@ -83,6 +95,7 @@ class _Table(NamedTuple):
     fields: tuple[Field, ...]
     key: tuple[str, ...]
     required: frozenset[str]
+    format: EventFormat
 
 
 class _Layout:
@@ -91,6 +104,9 @@ class _Layout:
     def __init__(self, table: _Table) -> None:
         self.table = table
         self.spellings = {field.name: choose_spelling(field) for field in table.fields}
+        for field in table.fields:
+            if field.name in table.key and field.name in table.required and not table.format.has_old_keys:
+                self.spellings[field.name] = choose_key_spelling(field, table.origin)
         self.placeholders = {
             name: marks[0]
             for name, spelling in self.spellings.items()
@@ -99,8 +115,9 @@ class _Layout:
         self.row_class = _define_row([*self.spellings])
         self.key_class = _define_row(table.key)
         key = self._describe_struct(table.key, "Key", optional=False)
-        self.key_head = b'{"schema":%b,"payload":' % _ENCODER.encode(key)
-        self.value_head = b'{"schema":%b,"payload":{"before":' % _ENCODER.encode(self._describe_envelope())
+        self.key_head, self.key_end = _frame_payload(key, has_schema=table.format.key_schema)
+        head, self.value_end = _frame_payload(self._describe_envelope(), has_schema=table.format.value_schema)
+        self.value_head = head + b'{"before":'
         origin = table.origin
         texts = (names.OWN_VERSION, origin.system, table.prefix, origin.database, origin.schema, origin.table)
         self._source = (
@@ -137,6 +154,11 @@ class _Layout:
 
 
 _get_layout = functools.lru_cache(maxsize=4096)(_Layout)
+
+
+def _frame_payload(schema: dict[str, Any], *, has_schema: bool) -> tuple[bytes, bytes]:
+    """Return what JsonConverter writes before and after a payload."""
+    return (b'{"schema":%b,"payload":' % _ENCODER.encode(schema), b"}") if has_schema else (b"", b"")
 
 
 def _define_row(columns: Sequence[str]) -> Any:
@@ -181,14 +203,15 @@ class DebeziumEncoder:
         """Return Debezium's name for the topic of a table. It may have characters that Kafka does not allow."""
         return f"{self._prefix or origin.database}.{origin.schema or origin.database}.{origin.table}"
 
-    def encode_batch(self, batch: Batch, topic: str) -> Messages:
+    def encode_batch(self, batch: Batch, topic: str, event_format: EventFormat) -> Messages:
         """Encode a batch. Raises Permanent if a key cannot be written exactly."""
         assert batch.change is not None
         assert batch.change.origin is not None
         origin = batch.change.origin
         fields = tuple(field for field in batch.schema.fields if field.name not in _MARKS)
         key = batch.change.key
-        table = _Table(origin, topic, self._prefix or origin.database, fields, key, frozenset({*origin.required, *key}))
+        required = frozenset({*origin.required, *key})
+        table = _Table(origin, topic, self._prefix or origin.database, fields, key, required, event_format)
         self._written_at = max(self._written_at + 1, time.time_ns())
         records = batch.records
         if not records:
@@ -210,20 +233,20 @@ class DebeziumEncoder:
         if count := count_duplicate_keys(iter_parsed_texts(field.type, values)):
             self._context.count_changed_values(label, DUPLICATE_KEY, count)
 
-    def _render_tail(self, operation: bytes) -> bytes:
+    def _render_tail(self, layout: _Layout, operation: bytes) -> bytes:
         self._written_at = now = self._written_at + 1
-        return _TAIL % (operation, now // 10**6, now // 1000, now)
+        return _TAIL % (operation, now // 10**6, now // 1000, now, layout.value_end)
 
     def _encode_truncation(self, layout: _Layout, topic: str) -> Messages:
         """A new load of the table begins in the same way, because it has no deletes for the rows that are gone."""
         source = layout.render_source(self._written_at, b"false", None)
-        value = b"".join((layout.value_head, b'null,"after":null', source, self._render_tail(b"t")))
+        value = b"".join((layout.value_head, b'null,"after":null', source, self._render_tail(layout, b"t")))
         return Messages(topic, [None], [value], {}, to_all_partitions=True)
 
     def _encode_page(self, layout: _Layout, images: _Images, topic: str) -> Messages:
         head = layout.value_head + b'null,"after":'
-        tail = layout.render_source(self._written_at, b"true", None) + self._render_tail(b"r")
-        keys: list[bytes | None] = [layout.key_head + key + b"}" for key in images.keys]
+        tail = layout.render_source(self._written_at, b"true", None) + self._render_tail(layout, b"r")
+        keys: list[bytes | None] = [layout.key_head + key + layout.key_end for key in images.keys]
         values: list[bytes | None] = [b"".join((head, row, tail)) for row in images.rows]
         headers = {index: [(names.EXACT_HEADER, to_json({"after": exact}))] for index, exact in images.exact.items()}
         return Messages(topic, keys or [None] * len(values), values, headers)
@@ -234,6 +257,7 @@ class DebeziumEncoder:
         keys: list[bytes | None] = []
         values: list[bytes | None] = []
         all_headers: dict[int, Headers] = {}
+        origins: list[int] = []
         for index, record in enumerate(records):
             kind = record[CHANGE]
             position = record.get(LOG_POSITION)
@@ -265,16 +289,17 @@ class DebeziumEncoder:
             changed_at = record.get(CHANGED_AT)
             instant = _parse_commit_time(changed_at) if changed_at else self._written_at
             source = layout.render_source(instant, b"false", position)
-            parts = (layout.value_head, before, b',"after":', after, source, self._render_tail(_OPERATIONS[kind]))
-            key = layout.key_head + images.keys[index] + b"}" if images.keys else None
+            tail = self._render_tail(layout, _OPERATIONS[kind])
+            key = layout.key_head + images.keys[index] + layout.key_end if images.keys else None
             keys.append(key)
-            values.append(b"".join(parts))
+            values.append(b"".join((layout.value_head, before, b',"after":', after, source, tail)))
             if kind == "delete" and key is not None:
                 if headers:
                     all_headers[len(keys)] = [own for own in headers if own[0] == names.NEW_KEY_HEADER]
                 keys.append(key)
                 values.append(None)
-        return Messages(topic, keys, values, all_headers)
+            origins += [index] * (len(keys) - len(origins))
+        return Messages(topic, keys, values, all_headers, origins=origins)
 
     def _encode_old_rows(self, layout: _Layout, records: Sequence[Record]) -> dict[int, tuple[bytes, Record | None]]:
         """Map the index of each update whose old row is known to that row, and to its inexact values."""
@@ -328,8 +353,11 @@ def _list_values(records: Sequence[Record], name: str) -> list[Any]:
 
 def _list_required(table: _Table, columns: dict[str, list[Any]], records: Sequence[Record]) -> frozenset[str]:
     """Leave out the NOT NULL columns that have nulls, as in older changes or after a transform."""
+    old_rows = [] if isinstance(records, Columns) else [record[OLD_ROW] for record in records if OLD_ROW in record]
 
     def has_nulls(name: str) -> bool:
+        if any(row.get(name, "") is None for row in old_rows):
+            return True
         if None not in columns[name]:
             return False
         return isinstance(records, Columns) or any(record.get(name, "") is None for record in records)

@@ -20,6 +20,7 @@ class Messages(NamedTuple):
         values: None for a tombstone.
         headers: By the index of a message. Most messages have none.
         to_all_partitions: Send each message to every partition, as for a truncation.
+        origins: For each message, the index of its record. Empty if each record has one message.
 
     """
 
@@ -28,6 +29,7 @@ class Messages(NamedTuple):
     values: Sequence[bytes | None]
     headers: dict[int, Headers] = {}
     to_all_partitions: bool = False
+    origins: Sequence[int] = ()
 
     def list_sizes(self) -> list[int]:
         """Return the bytes of each message: its key, its value, its headers and the overhead."""

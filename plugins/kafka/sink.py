@@ -3,12 +3,13 @@
 `write` only encodes and checks. `commit` sends the messages and the position in one transaction, so a slow source never
 holds a transaction open. Only a large window of changes begins its transaction earlier, to bound the memory.
 
-A change stream is one shard, including its loads, so the messages of a key stay in order.
+A change stream is one shard, including its loads, so the messages of a key stay in order. A change that is too large
+is refused at the commit, because a part of its batch may have been sent by the time that it is encoded.
 """
 
 import contextlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -23,6 +24,7 @@ from collect_node.plugin import (
     Position,
     RecordError,
     RecordsRefused,
+    Retryable,
     RoutesChanges,
     RunSummary,
     Sink,
@@ -39,7 +41,8 @@ from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.runs import build_superseded_error
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.kafka.connection import KafkaConnection
-from plugins.kafka.debezium_encoder import TRUNCATION_KEY, DebeziumEncoder
+from plugins.kafka.debezium_encoder import DebeziumEncoder, EventFormat
+from plugins.kafka.large_rows import drop_large_messages, find_large_records, shorten_change
 from plugins.kafka.messages import Messages, encode_plain_messages
 from plugins.kafka.options import TOPIC_NAME, KafkaOptions
 from plugins.kafka.state import Key, StateTopic, StoredPosition
@@ -72,6 +75,16 @@ class KafkaSinkOptions(KafkaOptions, kw_only=True):
         str,
         about("Debezium's `topic.prefix`: change events go to `PREFIX.SCHEMA.TABLE`. Default: the database.", "shop"),
     ] = ""
+    key_schema: Annotated[
+        bool, about("The key of a change event has its schema, as with `key.converter.schemas.enable`.", False)
+    ] = True
+    value_schema: Annotated[
+        bool, about("A change event has its schema, as with `value.converter.schemas.enable`.", False)
+    ] = True
+    on_truncate: Annotated[
+        Literal["send", "alert"],
+        about("When a table is truncated or loaded again, `send` a message, or only raise an `alert`.", "alert"),
+    ] = "send"
     partitions: Annotated[
         Annotated[int, msgspec.Meta(ge=1)] | None,
         about("Partitions of each topic that the sink creates. Default: `num.partitions` of the broker.", 6),
@@ -95,13 +108,14 @@ class KafkaSinkOptions(KafkaOptions, kw_only=True):
 class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     """Messages to Kafka topics, in transactions. Tested against Apache Kafka."""
 
-    operational_options = LOGIN | {"partitions", "topic_config"}
-    defining_options = frozenset({"url", "topic", "state_topic", "format", "topic_prefix"})
+    operational_options = LOGIN | {"partitions", "topic_config", "on_truncate", "value_schema"}
+    defining_options = frozenset({"url", "topic", "state_topic", "format", "topic_prefix", "key_schema"})
     modes = frozenset({"append", "upsert"})
     stream_options = ("url", "topic")
     typed = True
     is_append_only = True
     publishes_changes = True
+    refuses_at_commit = True
     upserts_by_default = False
     separates_sites = keeps_bookmarks = True
 
@@ -119,6 +133,8 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         self._uncommitted_records = 0
         self._uncommitted_bytes = 0
         self._written_topics: set[str] = set()
+        self._old_key_topics: set[str] = set()
+        self._refused: list[RecordError] = []
 
     @staticmethod
     def is_case_sensitive(options: KafkaSinkOptions) -> bool:  # noqa: ARG004 -- the contract's
@@ -132,6 +148,8 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         await state.create()
         self._writer = TransactionalWriter(self._kafka, state, context.run, context.shard, keeps_order=context.changes)
         stored = await self._writer.read_position()
+        for _, other in _list_positions(state):
+            self._old_key_topics.update(other.topics if other.old_key_topics is None else other.old_key_topics)
         if stored.position is None and not (context.replaces or context.shard in ("plan", "letters")):
             self._warn_of_repeats(state)
         return Checkpoint(stored.position, stored.records, stored.max_cursor)
@@ -139,8 +157,14 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     async def write(self, batch: Batch) -> None:
         if not (batch.records or batch.schema.fields):
             return
-        for part in _split_changes(batch):
-            messages, size = await self._prepare_messages(part)
+        if self.options.on_truncate == "alert" and (action := _find_restart(batch)):
+            await self._report_restart(batch.stream, action)
+            return
+        for start, part in _split_changes(batch):
+            messages, sizes = await self._prepare_messages(part)
+            if max(sizes, default=0) > self._rules[messages.topic].max_bytes:
+                messages = await self._fit_changes(batch, start, part, messages)
+            size = sum(sizes)
             if messages.values:
                 self._pending.append(messages)
                 self._written_topics.add(messages.topic)
@@ -159,6 +183,10 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         return self._uncommitted_bytes >= MAX_TRANSACTION_BYTES
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
+        if refused := self._refused:
+            self._refused = []
+            self._uncommitted_records -= len(refused)
+            raise RecordsRefused(refused)
         writer = self._get_writer()
         await self._send_pending(expected)
         stored = StoredPosition(
@@ -167,8 +195,9 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             max_cursor=to.max_cursor,
             generation=self._shard.generation,
             topics=tuple(sorted({*writer.stored.topics, *self._written_topics})),
+            old_key_topics=tuple(sorted(self._old_key_topics)),
         )
-        with self._blame_refusing_table():
+        async with self._blame_refusing_table():
             await writer.commit(stored)
         self._uncommitted_records = 0
         self._uncommitted_bytes = 0
@@ -194,14 +223,18 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         self._pending_bytes = 0
         await writer.acquire_shard(expected, lambda: self._require_current_run(has_begun=expected is not None))
         if pending:
-            with self._blame_refusing_table():
+            async with self._blame_refusing_table():
                 await writer.send(pending, {topic: rules.max_bytes for topic, rules in self._rules.items()})
 
-    @contextlib.contextmanager
-    def _blame_refusing_table(self) -> Iterator[None]:
+    @contextlib.asynccontextmanager
+    async def _blame_refusing_table(self) -> AsyncIterator[None]:
         try:
             yield
         except MessagesRefused as refused:
+            if (rules := self._rules.get(refused.topic)) and rules != await read_topic_rules(
+                self._kafka, refused.topic
+            ):
+                raise Retryable(f"the settings of the topic {refused.topic} have changed", code="busy") from None
             with blame_table(self._streams.get(refused.topic, "") if self._shard.changes else ""):
                 raise
 
@@ -210,19 +243,51 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         """Whether all streams go to one topic."""
         return bool(self.options.topic) and STREAM_PLACEHOLDER not in self.options.topic
 
+    async def _report_restart(self, table: str, action: str) -> None:
+        event = "was truncated" if action == "truncate" else "is sent again from its first row"
+        await self.context.alert(
+            f"table {table} {event}, and on_truncate leaves out the message that says so; "
+            "remove its earlier rows from the consumers yourself"
+        )
+
+    async def _fit_changes(self, batch: Batch, start: int, part: Batch, messages: Messages) -> Messages:
+        """Return messages that the topic accepts for the `part` of a batch that begins at `start`."""
+        assert part.change is not None
+        topic = messages.topic
+        rules = self._rules[topic] = await read_topic_rules(self._kafka, topic)  # the limit may have been raised
+        if not (large := find_large_records(messages, rules.max_bytes)):
+            return messages
+        if not part.change.is_page:
+            key = (*part.change.key, *self._shard.key)
+            records = [shorten_change(own, key) if index in large else own for index, own in enumerate(part.records)]
+            messages, _ = await self._prepare_messages(replace(part, records=records))
+            large = find_large_records(messages, rules.max_bytes)
+        for index, size in large.items():
+            reason = str(_explain_refusal(topic, rules, b"", size))
+            self._refused.append(RecordError(batch.records[start + index], reason, code="too-large"))
+        problem = f"table {batch.stream}: a message exceeds the {rules.max_bytes:,} bytes that the topic {topic} allows"
+        if large:
+            remedy = f"raise its max.message.bytes, and {self.context.refresh.narrow(batch.stream)}"
+            await self.context.alert(f"{problem}, so its row is missing or outdated there; {remedy}")
+        elif part.change.key:
+            await self.context.alert(f"{problem}, so its old row lacks the large values; raise its max.message.bytes")
+        return drop_large_messages(messages, rules.max_bytes)
+
+    def _choose_format(self, topic: str) -> EventFormat:
+        return EventFormat(self.options.key_schema, self.options.value_schema, topic in self._old_key_topics)
+
     def _encode(self, batch: Batch) -> Messages:
         """Raise RecordsRefused for the records that have no message."""
         stream = batch.stream or self._shard.stream
         topic = (self.options.topic or STREAM_PLACEHOLDER).replace(STREAM_PLACEHOLDER, stream)
         if self.options.format != "json" and batch.change and (origin := batch.change.origin):
-            name = topic if self.options.topic else self._encoder.name_topic(origin)
-            return self._encoder.encode_batch(batch, _ILLEGAL_CHARACTER.sub("_", name))
+            topic = _ILLEGAL_CHARACTER.sub("_", topic if self.options.topic else self._encoder.name_topic(origin))
+            return self._encoder.encode_batch(batch, topic, self._choose_format(topic))
         self._require_plain_format(batch)
-        key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
         records = to_json_batch(_drop_event_details(batch), self.context.count_changed_values).records
+        key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
         messages = encode_plain_messages(topic, records, batch.records, key)
-        starts_anew = batch.change and any(record.get(CHANGE) in ("truncate", "reload") for record in records[:1])
-        return messages._replace(to_all_partitions=bool(starts_anew))
+        return messages._replace(to_all_partitions=bool(_find_restart(batch)))
 
     def _require_plain_format(self, batch: Batch) -> None:
         """Raise an error unless the task accepts flat objects. They must not get among change events."""
@@ -244,27 +309,27 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
                 remedy="remove format and topic_prefix from the sink",
             )
 
-    async def _prepare_messages(self, batch: Batch) -> tuple[Messages, int]:
-        """Encode a batch, and create its topic. Returns the messages and their size, if the topic accepts them all."""
+    async def _prepare_messages(self, batch: Batch) -> tuple[Messages, list[int]]:
+        """Encode a batch, and create its topic. Returns the messages and their sizes. Only changes may be too large."""
         messages = self._encode(batch)
         messages = messages._replace(topic=self._choose_topic(messages.topic, batch.stream))
         rules = await self._prepare_topic(messages.topic)
         needs_keys = "compact" in rules.policy
         if needs_keys and messages.to_all_partitions:
-            messages = messages._replace(keys=[TRUNCATION_KEY])
+            messages = messages._replace(keys=[self._choose_format(messages.topic).truncation_key])
         sizes = messages.list_sizes()
-        if max(sizes, default=0) > rules.max_bytes or (needs_keys and None in messages.keys):
+        if (not batch.change and max(sizes, default=0) > rules.max_bytes) or (needs_keys and None in messages.keys):
             refusals = [
                 (index, refusal)
                 for index, (key, size) in enumerate(zip(messages.keys, sizes, strict=True))
                 if (refusal := _explain_refusal(messages.topic, rules, key, size))
             ]
-            if len(sizes) != len(batch.records) or batch.change:  # replayed, a change would follow the later ones
+            if batch.change:  # the table has no key
                 raise refusals[0][1]
             raise RecordsRefused(
                 [RecordError(batch.records[index], str(why), code=why.code) for index, why in refusals]
             )
-        return messages, sum(sizes)
+        return messages, sizes
 
     def _choose_topic(self, name: str, stream: str) -> str:
         """Replace the characters that Kafka does not allow, as Debezium does. Raises Permanent if names collide."""
@@ -393,21 +458,32 @@ def _drop_event_details(batch: Batch) -> Batch:
     return msgspec.structs.replace(batch, records=records)
 
 
-def _split_changes(batch: Batch) -> Iterator[Batch]:
-    """Split a large batch of changes. A delete stays with the next change, which may give its row a new key."""
+def _find_restart(batch: Batch) -> str:
+    """Return "truncate" or "reload" if the batch says that its table starts anew; otherwise ""."""
+    if batch.change is None or isinstance(batch.records, Columns) or not batch.records:
+        return ""
+    kind: str = batch.records[0].get(CHANGE, "")
+    return kind if kind in ("truncate", "reload") else ""
+
+
+def _split_changes(batch: Batch) -> Iterator[tuple[int, Batch]]:
+    """Split a large batch of changes into parts, each with the index of its first record.
+
+    A delete stays with the next change, which may give its row a new key.
+    """
     records = batch.records
     if batch.change is None or len(records) <= MAX_ENCODED_CHANGES:
-        yield batch
+        yield 0, batch
         return
     start = 0
     while start < len(records):
         end = start + MAX_ENCODED_CHANGES
         if isinstance(records, Columns):
-            yield replace(batch, records=Columns(records.table.slice(start, MAX_ENCODED_CHANGES)))
+            yield start, replace(batch, records=Columns(records.table.slice(start, MAX_ENCODED_CHANGES)))
         else:
             if end < len(records) and records[end - 1].get(CHANGE) == "delete" != records[end].get(CHANGE):
                 end += 1
-            yield replace(batch, records=records[start:end])
+            yield start, replace(batch, records=records[start:end])
         start = end
 
 

@@ -192,7 +192,7 @@ class TransactionalWriter:
         produce = producer.produce
         queued = Counter[str]()
         for messages in batches:
-            topic, keys, values, headers, to_all_partitions = messages
+            topic, keys, values, headers, to_all_partitions, _ = messages
             is_small = limits[topic] < MAX_BATCH_BYTES
             if not (is_small or headers or to_all_partitions or None in keys):
                 for key, value in zip(keys, values, strict=True):

@@ -43,6 +43,7 @@ class TableDefinition(NamedTuple):
     """A table as the server defines it.
 
     `text`: that of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem.
+    `key_defaults`: see `TableOrigin`.
     """
 
     text: str
@@ -51,6 +52,7 @@ class TableDefinition(NamedTuple):
     layout: TableLayout | None = None
     cascades: Sequence[Cascade] = ()
     problem: str = ""
+    key_defaults: tuple[tuple[str, str], ...] = ()
 
     @property
     def columns(self) -> Sequence[FormColumn]:
@@ -124,7 +126,12 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
     options = re.search(r"^\).* DEFAULT CHARSET=(\w+)(?: COLLATE=(\w+))?", text, re.MULTILINE)
     collation = (options[2] or options[1]) if options else ""
     form = TableForm(columns, layout.hidden, described.primary_key, collation, bool(cascades))
-    return TableDefinition(text, form, described, layout, cascades)
+    defaults = tuple(
+        (column, default if "DEFAULT_GENERATED" in extra or default.endswith(")") else f"'{default}'")
+        for column, _, _, _, _, default, extra, *_ in shown
+        if column in form.key and isinstance(default, str)
+    )
+    return TableDefinition(text, form, described, layout, cascades, key_defaults=defaults)
 
 
 def _list_form_columns(shown: Sequence[Row], described: Relation, layout: TableLayout) -> list[FormColumn]:
@@ -376,7 +383,8 @@ class LogCatalog:
             self.notes.wide[name] = [change.renamed.get(old, old) for old in wide if old not in change.dropped]
         if change.reason:
             is_compatible = change.is_compatible and not (change.dropped or change.renamed or change.widened)
-            return [Reload(name, change.reason, is_compatible)]
+            only_adds_or_drops = change.keeps_old_values and not change.renamed
+            return [Reload(name, change.reason, is_compatible, only_adds_or_drops=only_adds_or_drops)]
         is_same = change.form.matches(form) and not (change.dropped or change.renamed)
         return [] if is_same else [Redefinition(name, change)]
 

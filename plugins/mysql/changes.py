@@ -475,7 +475,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return {name: table._replace(old_rows_remedy=remedy) for name, table in tables.items()}
 
     def locate_table(self, table: str) -> TableOrigin:
-        return TableOrigin(system="mysql", database=self._database, schema="", table=table)
+        known = self._catalog.definitions.get(self._catalog.fold_name((self._database, table)))
+        defaults = known.key_defaults if known else ()
+        return TableOrigin(system="mysql", database=self._database, schema="", table=table, key_defaults=defaults)
 
     async def prepare_load(self, table: str) -> list[Any]:
         await self.wait_until_visible()

@@ -60,7 +60,7 @@ class FormChange:
     """What a statement has done. The fields are those of `Alteration`, but `filled` has the values of the driver.
 
     `reason`: why values may have changed in an unknown way; "" if they have not. `is_compatible`: later changes fit the
-    earlier copy nevertheless.
+    earlier copy nevertheless. `keeps_old_values`: the reason concerns only new columns.
     """
 
     form: TableForm
@@ -70,6 +70,7 @@ class FormChange:
     filled: dict[str, Any] = dataclasses.field(default_factory=dict)
     reason: str = ""
     is_compatible: bool = True
+    keeps_old_values: bool = True
 
 
 def is_column_clause(tokens: Sequence[str]) -> bool:
@@ -105,9 +106,10 @@ class _FormEditor:
         self._key: Sequence[str] | None = None
         """The new primary key; None if the statement leaves the key alone."""
 
-    def _need_load(self, reason: str, *, is_compatible: bool = False) -> None:
+    def _need_load(self, reason: str, *, is_compatible: bool = False, keeps_old_values: bool = False) -> None:
         self._change.reason = self._change.reason or reason
         self._change.is_compatible &= is_compatible
+        self._change.keeps_old_values &= keeps_old_values
 
     def apply_table_clause(self, tokens: Sequence[str], words: str) -> None:
         """Apply a clause that names no column to add, drop or change. Call it before the others."""
@@ -174,7 +176,8 @@ class _FormEditor:
         try:
             value = find_fill_value(parsed)
         except ValueError:
-            self._need_load(f"column {name} was added with values that the log does not tell", is_compatible=True)
+            reason = f"column {name} was added with values that the log does not tell"
+            self._need_load(reason, is_compatible=True, keeps_old_values=True)
             return
         if value == "" and self._sql_mode & _EMPTY_STRING_IS_NULL:
             raise UnknownSyntax

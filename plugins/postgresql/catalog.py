@@ -36,7 +36,7 @@ MAX_STATEMENTS = 5
 class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     """A column as PostgreSQL's catalogue describes it. `changed_by`: the transaction that changed its definition last.
 
-    `is_published`: the log has it, or will once the table is in the publication.
+    `is_published`: the log has it, or will once the table is in the publication. `default`: its SQL, or "".
     """
 
     number: int
@@ -49,7 +49,7 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     is_published: bool
     is_enum: bool
     is_required: bool
-    is_serial: bool
+    default: str
 
 
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
@@ -158,10 +158,11 @@ class CatalogTable(msgspec.Struct, frozen=True):
         """The labels of all its enums."""
         return {part.partition(" ")[2] for part in self.type_parts[1:]}
 
-    def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
+    def keeps_columns(self, earlier: "CatalogTable", *, may_drop: bool) -> bool:
         """Check that the key and the columns of an `earlier` description are unchanged, or only wider."""
         change = compare_forms(earlier.form, self.form)
-        return self.key == earlier.key and not (change.dropped or change.renamed or change.reason)
+        keeps_all = not (change.dropped or change.renamed or change.reason)
+        return self.key == earlier.key and (keeps_all or (may_drop and change.only_adds_or_drops))
 
     @property
     def is_safe_to_publish(self) -> bool:
@@ -344,10 +345,13 @@ async def _find_reload(
     change = compare_forms(parse_form(known), table.form)
     if known[0] != version[0]:
         return Reload(table.name, "it was replaced, got another key, or was published anew")
+    has_same_parts = types and known[4][0] == version[4][0]  # a rewrite changes the files of partitions
+    only_adds_or_drops = change.only_adds_or_drops and has_same_parts
     if change.reason or not types:
-        return Reload(table.name, change.reason or "a type has changed")
+        return Reload(table.name, change.reason or "a type has changed", only_adds_or_drops=only_adds_or_drops)
     if reason := await _explain_unseen_rows(db, table, known, version, change, has_partitions=partitions):
-        return Reload(table.name, reason, compatible=not (change.dropped or change.renamed or change.widened))
+        is_compatible = not (change.dropped or change.renamed or change.widened)
+        return Reload(table.name, reason, is_compatible, only_adds_or_drops=only_adds_or_drops)
     return None
 
 
@@ -463,8 +467,8 @@ SELECT json_build_object(
                                            xmin::text, {_IS_PUBLISHED},
                                            EXISTS (SELECT FROM pg_enum WHERE enumtypid = atttypid), attnotnull,
                                            CASE WHEN atthasdef AND attgenerated = '' THEN (
-                                             SELECT starts_with(pg_get_expr(adbin, 0), 'nextval(') FROM pg_attrdef
-                                             WHERE adrelid = attrelid AND adnum = attnum) ELSE false END)
+                                             SELECT pg_get_expr(adbin, 0) FROM pg_attrdef
+                                             WHERE adrelid = attrelid AND adnum = attnum) ELSE '' END)
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
   'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(

@@ -71,7 +71,7 @@ from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
 from plugins.postgresql.dialect import DIALECT, Postgresql
-from plugins.postgresql.forms import NumberedForm, compare_forms, find_present_names, holds_values
+from plugins.postgresql.forms import NumberedForm, compare_forms, find_present_names, holds_values, lies_between
 from plugins.postgresql.pgoutput import START, EarlierRowDecoder, LogRelation, RowDecoder
 from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_lsn
 from plugins.postgresql.slot import ReplicationSlot, count_free_slots
@@ -615,22 +615,29 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             self._decoders[oid] = decoder
             return decoder
         dimensions = dict[str, int]()
+        renames = Renames()
         async with self.borrow_connection() as db:
             if (key := self._dropped.get((oid, name))) is not None:
                 fits = _has_key(logged, key)
             else:
                 if not _is_earlier_form(logged, self._tables[oid]):
                     events.append(CatalogChange())
-                    await self._note_new_columns(db, oid)
+                    renames = await self._note_new_columns(db, oid)
                 table = self._tables[oid]
                 key = table.key
                 fits = _is_earlier_form(logged, table) and not self._is_altered_in_place(oid, name)
+                fits = fits or self._can_publish(logged, table)
                 dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.catalog.describe_types(
                 [(*column, dimensions.get(column.name, 0)) for column in logged.columns]
             )
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
             events.insert(_find_open_transaction(events), Reload(name, _UNMATCHED))
+            if self._changes.explain_unmasking(
+                self.options.stream or name, renames
+            ):  # a history would get them at once
+                self._decoders[oid] = None
+                return None
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
         key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
@@ -638,6 +645,19 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         decoders = self._choose_decoders(oid, columns)
         self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
+
+    def _can_publish(self, logged: LogRelation, table: CatalogTable) -> bool:
+        """Check whether changes can become events as the log has them, although columns were dropped."""
+        state = self._states.get(table.name)
+        if not (self._changes.publishes and state and state.version and logged.name == table.name):
+            return False
+        base = self._get_earlier_form(table.oid) or postgresql_catalog.parse_form(state.version)
+        return _has_key(logged, table.key) and lies_between(logged.columns, base, table.form)
+
+    def _get_earlier_form(self, oid: int) -> NumberedForm | None:
+        """Return the columns from before the alterations that the log has not passed yet, if there are any."""
+        earlier = self._origin.get("earlier", {}).get(str(oid))
+        return unpack_definition(earlier[1], NumberedForm) if earlier else None
 
     def _may_alter(self, table: str) -> bool:
         """Check whether the copy of a table is up to date, and follows its definition without a load."""
@@ -667,8 +687,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                     return None
                 raise PositionMoved(None)
             columns = await _describe_columns(db, table)
-        earlier = self._origin.get("earlier", {}).get(str(oid))
-        base = unpack_definition(earlier[1], NumberedForm) if earlier else table.form
+        base = self._get_earlier_form(oid) or table.form
         if (names := find_present_names(logged.columns, base, table.form)) is None:
             return None
         identity = {name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.identity}
@@ -704,13 +723,21 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         decode = choose_output_decoder(column, self.context.count_changed_values)
         return decode(text) if decode and text is not None else text
 
-    async def _note_new_columns(self, db: Database, oid: int) -> None:
-        """Accept the columns that were added to a table since the last look, if nothing else has changed."""
+    async def _note_new_columns(self, db: Database, oid: int) -> Renames:
+        """Accept the columns that were added to a table since the last look, if nothing else has changed.
+
+        Events may also lose columns. Returns the renames that the catalogue or the order in the log shows.
+        """
         table = self._tables[oid]
+        known, logged = ([own.name for own in part] for part in (table.log_columns, self._log_relations[oid].columns))
+        renamed = [*zip(known, logged, strict=True)] if {*known} == {*logged} else []
         for current in await self._read_tables(db, [table.name]):
-            if current.oid == oid and current.has_only_gained_columns(table):
+            if current.oid == oid:
+                renamed += compare_forms(table.form, current.form).renamed.items()
+            if current.oid == oid and current.keeps_columns(table, may_drop=self._changes.publishes):
                 self._tables[oid] = replace(table, columns=current.columns, dropped_columns=current.dropped_columns)
                 self._extended.add(oid)
+        return Renames(columns=tuple((old, new) for old, new in renamed if old != new))
 
     async def find_log_end(self) -> int:
         """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
@@ -777,7 +804,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         for table in tables:
             requested = self._reloads.pop(table.name, None)
             if reload := self._find_brief_change(table, before.get(table.oid, table)) or requested:
-                infos[table.name] = infos[table.name]._replace(reload=infos[table.name].reload or reload)
+                reload = (infos[table.name].reload or reload)._replace(only_adds_or_drops=False)
+                infos[table.name] = infos[table.name]._replace(reload=reload)
             if table.membership is None and not infos[table.name].problem:
                 infos[table.name] = infos[table.name]._replace(
                     problem=problems.get(table.name, "it is not published"),
@@ -797,13 +825,15 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         schema, name = split_name(table, "public") if schema == ALL_SCHEMAS else (schema or "public", table)
         known = next((known for known in self._tables.values() if known.name == table), None)
         columns = known.columns if known else []
+        key = known.key if known else []
         return TableOrigin(
             system="postgresql",
             database=self._database,
             schema=known.schema if known else schema,
             table=name,
             required=tuple(column.name for column in columns if column.is_required),
-            serial=tuple(column.name for column in columns if column.is_serial),
+            serial=tuple(column.name for column in columns if column.default.startswith("nextval(")),
+            key_defaults=tuple((own.name, own.default) for own in columns if own.default and own.name in key),
         )
 
     async def find_renames(self, known: Mapping[str, Any]) -> dict[str, Renames]:
@@ -821,7 +851,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     def _find_brief_change(self, table: CatalogTable, before: CatalogTable) -> Reload | None:
         """Request a load if the log has had columns or partitions since the last look that the table lacks again."""
-        if table.oid in self._extended and not table.has_only_gained_columns(before):
+        if table.oid in self._extended and not table.keeps_columns(before, may_drop=self._changes.publishes):
             return Reload(table.name, _REDEFINED)
         if any(oid == table.oid and label not in table.labels for oid, label in self._origin.get("labels", ())):
             return Reload(table.name, "a value of an enum was renamed")
@@ -844,7 +874,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self, db: Database, table: CatalogTable, info: TableInfo, old_name: str, known: Any
     ) -> TableInfo:
         """Say how the columns and the name have changed since the `known` version, unless that needs a load."""
-        if known is None or info.reload or info.problem or (known == info.version and old_name == table.name):
+        needs_load = info.reload and not (self._changes.publishes and info.reload.only_adds_or_drops)
+        if known is None or needs_load or info.problem or (known == info.version and old_name == table.name):
             return info
         if (base := postgresql_catalog.parse_form(known)) == table.form and old_name == table.name:
             return info

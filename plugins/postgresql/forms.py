@@ -5,7 +5,7 @@ has no numbers, but lists the columns in their order. So an earlier change can b
 its columns fit the numbers in more than one way.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -40,13 +40,17 @@ class NumberedForm(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FormDifference(NamedTuple):
-    """The fields are those of `Alteration`. `reason`: why the table must be loaded again; "" if it need not."""
+    """The fields are those of `Alteration`. `reason`: why the table must be loaded again; "" if it need not.
+
+    `only_adds_or_drops`: columns were added or dropped, and the others have their names and their values.
+    """
 
     dropped: tuple[str, ...]
     renamed: dict[str, str]
     widened: tuple[str, ...]
     added: tuple[str, ...]
     reason: str
+    only_adds_or_drops: bool
 
 
 def holds_values(old: NumberedColumn | LogColumn, new: NumberedColumn | LogColumn) -> bool:
@@ -69,18 +73,21 @@ def compare_forms(old: NumberedForm, new: NumberedForm) -> FormDifference:
     dropped = tuple(column.name for number, column in before.items() if number not in after)
     added = tuple(column.name for number, column in after.items() if number > old.last_number)
     reasons = [f"the type of column {now.name} has changed" for then, now in pairs if not holds_values(then, now)]
-    reasons += [f"column {name} was dropped and added again" for name in dropped if name in added]
     reasons += [
         f"column {column.name} has entered or left the log"
         for column in new.columns
         if column.number <= old.last_number and column.is_logged != (column.number in before)
     ]
+    renamed = {then.name: now.name for then, now in pairs if then.name != now.name}
+    only_adds_or_drops = bool(added or dropped) and not (renamed or reasons)
+    reasons += [f"column {name} was dropped and added again" for name in dropped if name in added]
     return FormDifference(
         dropped,
-        {then.name: now.name for then, now in pairs if then.name != now.name},
+        renamed,
         tuple(now.name for then, now in pairs if (then.type, then.modifier) != (now.type, now.modifier)),
         added,
         next(iter(reasons), ""),
+        only_adds_or_drops,
     )
 
 
@@ -89,6 +96,22 @@ def find_present_names(logged: Sequence[LogColumn], base: NumberedForm, present:
 
     The log describes the table at some time between the forms `base` and `present`. Its names prove nothing.
     """
+    matches = _match_columns(logged, base, present, _may_be)
+    return matches.pop() if len(matches) == 1 else None
+
+
+def lies_between(logged: Sequence[LogColumn], base: NumberedForm, present: NumberedForm) -> bool:
+    """Check whether adding and dropping columns can lead from `base` to those of the log, and on to `present`."""
+    return bool(_match_columns(logged, base, present, _may_be_unrenamed))
+
+
+def _match_columns(
+    logged: Sequence[LogColumn],
+    base: NumberedForm,
+    present: NumberedForm,
+    may_be: Callable[[LogColumn, NumberedColumn | None, NumberedColumn | None], bool],
+) -> set[tuple[str, ...]]:
+    """Return ways to give each column of the log its present name: at least two, if there are several."""
     before = base.index_logged()
     after = present.index_logged()
     existing = {column.number for column in present.columns}
@@ -101,13 +124,17 @@ def find_present_names(logged: Sequence[LogColumn], base: NumberedForm, present:
             complete.update(partial.get(len(logged), ()))
         following = {} if number in after else {count: [*ways] for count, ways in partial.items()}
         for count, ways in partial.items():
-            if count < len(logged) and _may_be(logged[count], before.get(number), after.get(number)):
+            if count < len(logged) and may_be(logged[count], before.get(number), after.get(number)):
                 name = after[number].name if number in after else ""
                 longer = [*following.get(count + 1, ()), *((*way, name) for way in ways)]
                 following[count + 1] = [*dict.fromkeys(longer)][:2]
         partial = following
     complete.update(partial.get(len(logged), ()))
-    return complete.pop() if len(complete) == 1 else None
+    return complete
+
+
+def _may_be_unrenamed(logged: LogColumn, before: NumberedColumn | None, after: NumberedColumn | None) -> bool:
+    return logged.name == (after or before or logged).name and _may_be(logged, before, after)
 
 
 def _may_be(logged: LogColumn, before: NumberedColumn | None, after: NumberedColumn | None) -> bool:

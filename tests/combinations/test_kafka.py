@@ -72,7 +72,9 @@ def test_the_mirror_of_a_topic_equals_the_model(
         for statements in ([], _EVENTS[event]):
             change_source(source, model, *statements)
             change_source(source, model, *generate_changes(chance, serials))
-            copy(url, f"{kafka}/{topic}", *once, *settings)
+            if "the earlier messages lack" in copy(url, f"{kafka}/{topic}", *once, *settings):
+                assert event == "add_column"
+                copy(url, f"{kafka}/{topic}", *once, *settings, "--full-refresh", "--stream", TABLE, "--yes")
             assert any(_update_mirror(f"{kafka}/{topic}", model.execute(query)) for _ in range(MAX_READS))
     if name == "postgresql-changes":
         drop_slots(url)

@@ -17,6 +17,7 @@ from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.http_server import serve_api
+from tests.plugins.kafka.consumers import wait_for_messages
 
 MASK = [{"plugin": "fields", "mask": {"name": "redact"}}]
 PEOPLE = ("CREATE TABLE t (id int PRIMARY KEY, name text)", "INSERT INTO t VALUES (1, 'Ann')")
@@ -204,6 +205,22 @@ async def test_dead_letters_hold_back_deletes(client: AsyncClient, node: Running
 def query_sqlite(node: RunningNode, name: str, statement: str) -> list[Any]:
     with contextlib.closing(sqlite3.connect(node.root / name)) as db:
         return db.execute(statement).fetchall()
+
+
+async def test_a_change_that_is_too_large_for_kafka_is_never_replayed(
+    client: AsyncClient, mariadb: str, kafka: str
+) -> None:
+    database = ScratchDatabase(mariadb)
+    database.run("CREATE TABLE t (id int PRIMARY KEY, body longtext)")
+    database.run("INSERT INTO t VALUES (1, repeat('x', 3000000)), (2, 'x')")
+    topic = uuid.uuid4().hex
+    source = {"plugin": "mysql-changes", "url": database.url, "idle_timeout": 0.1}
+    sink = {"plugin": "kafka", "url": kafka, "topic": topic, "format": "json"}
+    task = await run_task(client, mode="incremental", source=source, sink=sink)
+    assert task.dead_letters == 1, task
+    assert [message.key() for message in wait_for_messages(kafka, topic, 1)] == [b"2"]
+    with pytest.raises(ProblemError, match="could overwrite newer rows"):
+        await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)
 
 
 async def test_the_last_file_wins_and_a_replay_asks(client: AsyncClient, node: RunningNode) -> None:

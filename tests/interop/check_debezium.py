@@ -121,3 +121,23 @@ def test_a_topic_of_debeziums_mysql_connector_is_mirrored(mysql8: str, broker: s
     columns = "id, tiny, large, single, price, note, bytes, day, span, second, micro, born, mood, flags, doc"
     rows = f"SELECT {columns}, CAST(instant AS datetime(6)) AS instant, flag + 0, bits + 0 FROM kinds ORDER BY id"
     assert oracle.run_statement(mirror, rows) == oracle.run_statement(shop, rows)
+
+
+@pytest.mark.parametrize(("system", "server"), [("postgresql", "postgresql_logical"), ("mysql", "mysql8")])
+def test_keys_with_defaults_have_debeziums_bytes(
+    system: str, server: str, request: pytest.FixtureRequest, broker: str, connect: Connect, kafka: str
+) -> None:
+    shop = create_database(request.getfixturevalue(server), "defaults")
+    for statement in events.build_keyed_table(system):
+        oracle.run_statement(shop, statement)
+    connect.follow_database(shop, f"keys_{system}", {"database.server.id": "4712"})
+    topic = f"keys_{system}.{'defaults' if system == 'mysql' else 'public'}.keyed"
+    follow = ["--follow", "--set=source.idle_timeout=0.1", f"--set=sink.topic_prefix=keys_{system}"]
+    copy_once(shop, kafka, *follow, *["--keep-slot"] * (system == "postgresql"))
+    wait_for_topic(broker, connect, topic, bool)
+    [theirs] = events.read_messages(broker, topic)
+    if IS_RECORDING:
+        workload, topics = events.load_recording()
+        events.save_recording(workload, topics | {f"keys_{system}": [theirs._replace(value=None)]})
+    [ours] = events.wait_for_events(kafka, topic, 1)
+    assert str(ours.key).split("},") == str(theirs.key).split("},")

@@ -23,7 +23,7 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.http.source import HttpSource
 from plugins.kafka.debezium_decoder import DebeziumDecoder
-from plugins.kafka.debezium_encoder import DebeziumEncoder
+from plugins.kafka.debezium_encoder import DebeziumEncoder, EventFormat
 from plugins.kafka.registry import SchemaRegistry, UnreadableMessage
 from plugins.kafka.source import KafkaSource
 from plugins.options.decoding import decode_options
@@ -178,7 +178,7 @@ def test_a_change_event_for_debezium_keeps_the_text_or_counts_it(run: Run) -> No
     origin = TableOrigin(system="postgresql", database="shop", schema="public", table="t")
     batch = Batch("t", [row | {"_change": "insert"} for row in rows], None, 1, schema=schema)
     encoder = DebeziumEncoder("", run.build_context(KafkaSource, {"url": "kafka://host", "topic": "t"}))
-    messages = encoder.encode_batch(replace(batch, change=ChangeStep(is_page=True, origin=origin)), "t")
+    messages = encoder.encode_batch(replace(batch, change=ChangeStep(is_page=True, origin=origin)), "t", EventFormat())
     after = json.loads(messages.values[1] or "")["payload"]["after"]
     assert (after["doc"], after["docs"]) == (TEXTS[1], [TEXTS[1]])
     assert run.counts == {"t.grid": 1, "t.pair": 1}

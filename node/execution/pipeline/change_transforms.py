@@ -9,7 +9,8 @@ A change has an old row, a new row, or both. They go through the same transforms
 - each result of the old row is deleted, unless a result of the new row has its key.
 
 This one rule covers a row that leaves or enters a filter, a key that changes, and a transform that multiplies rows. It
-holds for mirrors and histories alike. If the new row is rejected, the earlier results stay.
+holds for mirrors and histories alike. If the new row is rejected, the earlier results stay. For a sink that
+`publishes_changes`, an updated result carries the result of the old row that has its key, and never the old row itself.
 
 A log may have only the key of an old row. That key is then mapped to the key of its results, without any filter; see
 `TracedTransforms.find_keys`. If the key of the results depends on other columns, the table is refused.
@@ -188,7 +189,15 @@ class TableTransforms(TracedTransforms):
         fields += [field for field in batch.schema.fields if field.name in self._reserved]
         schema = Schema(tuple(replace(field, nullable=field.name not in key) for field in fields), key)
         change = batch.change and replace(batch.change, key=self._key if self._publishes else (), old_rows_remedy="")
-        return replace(result, schema=schema, change=change, origins=None)
+        return replace(result, schema=schema, change=change and self._hide_defaults(batch.stream, change), origins=None)
+
+    def _hide_defaults(self, stream: str, step: ChangeStep) -> ChangeStep:
+        """The default of a masked column is one of its values, so it must not get into the schema of an event."""
+        if step.origin is None or not step.origin.key_defaults:
+            return step
+        hidden = self._task.binder.list_hidden_fields(stream, 0, dict(step.origin.key_defaults)) or ()
+        defaults = tuple((name, default) for name, default in step.origin.key_defaults if name not in hidden)
+        return replace(step, origin=replace(step.origin, key_defaults=defaults))
 
     def _has_rows(self, batch: Batch) -> bool:
         """Tell a batch of a table without declared fields from one that only has an action."""
@@ -219,10 +228,15 @@ class TableTransforms(TracedTransforms):
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Bind the names of a table without transforms, and hold back its new columns."""
-        if not isinstance(batch.records, Columns):
-            for record in batch.records:
-                record.pop(OLD_ROW, None)
-        return self.apply(batch, letters)
+        if isinstance(batch.records, Columns):
+            return self.apply(batch, letters)
+        old_rows = [record.pop(OLD_ROW, None) for record in batch.records]
+        result = self.apply(batch, letters)
+        if self._publishes and any(old_rows):
+            for record, old in zip(result.records, old_rows, strict=True):
+                if old is not None:
+                    record[OLD_ROW] = {name: old[name] for name in record if name in old}
+        return result
 
     # ---- the rows of a load
 
@@ -339,8 +353,17 @@ class TableTransforms(TracedTransforms):
                 yield {name: record[name] for name in record if name not in run_fields} | marks | {CHANGE: "delete"}
             if change.kind == "update" and change.old is not None and len(gone) == len(before) and number in old:
                 marks[CHANGE] = "insert"
-            for record in after:
-                yield self._omit_unknown_values(stream, record, change) | marks
+            records = [self._omit_unknown_values(stream, record, change) | marks for record in after]
+            if self._publishes and marks[CHANGE] == "update" and change.old is not None:
+                self._add_old_rows(records, before)
+            yield from records
+
+    def _add_old_rows(self, records: Sequence[Record], before: Sequence[Record]) -> None:
+        """Give each result of an update the earlier result with its key. One that has none is an insert."""
+        earlier = {identify_record(record, self._key): record for record in before}
+        for record in records:
+            old = earlier.get(identify_record(record, self._key))
+            record.update({CHANGE: "insert"} if old is None else {OLD_ROW: old})
 
     def _list_gone_records(self, before: list[Record], after: list[Record]) -> list[Record]:
         """List the results of an old row that no result of the new row replaces."""

@@ -695,10 +695,11 @@ def _extract_retry_policy(options: ControlOptions) -> dict[str, Any]:
 def _check_replay(reader: TaskReader, registry: Registry) -> None:
     """Raise Refused if a replay would take the place of the published records. A queue or a webhook keeps them."""
     if _captures_changes(reader, registry) and any(
-        table.get("mode") == "upsert" for table in choose_change_modes(reader.effective.spec, registry).sink
+        table.get("mode") == "upsert" or registry.get_sink_traits(table).publishes_changes
+        for table in choose_change_modes(reader.effective.spec, registry).sink
     ):
         ref = (reader.group.tenant == "default" and reader.group.name) or str(reader.id)
-        raise build_refusal(409, "mirror", f"a replay could overwrite newer rows of the mirror; {explain_reload(ref)}")
+        raise build_refusal(409, "mirror", f"a replay could overwrite newer rows of the copy; {explain_reload(ref)}")
     can_replace = not all(registry.get_sink_traits(table).is_append_only for table in reader.effective.spec.sink)
     if can_replace and is_starting_over(reader.live_task, reader.effective.generation):
         raise build_refusal(409, "starts-over", OUTDATED_REPLAY)

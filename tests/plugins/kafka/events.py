@@ -66,6 +66,32 @@ SCHEMA = f"""
     ALTER TABLE pairs REPLICA IDENTITY FULL;
     ALTER TABLE "no key" REPLICA IDENTITY FULL
 """
+_POSTGRESQL_KEY = (
+    *("serial", "int GENERATED ALWAYS AS IDENTITY", "smallint DEFAULT -1", "bigint DEFAULT 7", "int DEFAULT 1 + 2"),
+    *("uuid DEFAULT md5('a')::uuid", "uuid DEFAULT 'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'", "boolean DEFAULT true"),
+    *("text DEFAULT 'é''s'", "text DEFAULT md5('a')", "text DEFAULT 'a' || md5('a')", "varchar(9) DEFAULT ''"),
+    *("char(2) DEFAULT 'de'", "numeric(9,2) DEFAULT 1.5", "numeric(9,2) DEFAULT abs(1)", "numeric DEFAULT 1"),
+    *("date DEFAULT current_date", "date DEFAULT '2024-01-02'", "time DEFAULT '10:00'", "bytea DEFAULT 'a'"),
+    *("timestamp DEFAULT now()", "timestamp(3) DEFAULT current_timestamp(3)", "timestamp DEFAULT '2024-01-02 03:04'"),
+    *("timestamptz DEFAULT current_timestamp", "timestamptz DEFAULT '2024-01-02 03:04+02'", "float8 DEFAULT 0.5"),
+    *("timestamp DEFAULT (now() AT TIME ZONE 'utc')", "inet DEFAULT '10.0.0.1'", "uuid DEFAULT gen_random_uuid()"),
+)
+_MYSQL_KEY = (
+    *("bigint unsigned AUTO_INCREMENT", "int DEFAULT -1", "int unsigned DEFAULT 0", "mediumint unsigned DEFAULT 1"),
+    *("tinyint DEFAULT 3", "tinyint(1) DEFAULT 1", "varchar(9) DEFAULT ''", "char(2) DEFAULT 'de'"),
+    *("char(36) DEFAULT (uuid())", "decimal(9,2) DEFAULT 1.5", "date DEFAULT '2024-01-02'"),
+    *("datetime DEFAULT current_timestamp", "datetime(6) DEFAULT '2024-01-02 03:04:05'"),
+    *("timestamp DEFAULT current_timestamp", "timestamp(3) DEFAULT '2024-01-02 03:04:00.5'"),
+    "binary(16) DEFAULT (uuid_to_bin(uuid()))",
+)
+
+
+def build_keyed_table(system: str) -> list[str]:
+    """Return statements for the table `keyed` with one row. Its key has columns with all kinds of defaults."""
+    kinds = _MYSQL_KEY if system == "mysql" else _POSTGRESQL_KEY
+    columns = ", ".join(f"k{index} {kind}" for index, kind in enumerate(kinds))
+    key = ", ".join(f"k{index}" for index in range(len(kinds)))
+    return [f"CREATE TABLE keyed ({columns}, PRIMARY KEY ({key}))", "INSERT INTO keyed (k0) VALUES (1)"]
 
 
 class Workload(NamedTuple):

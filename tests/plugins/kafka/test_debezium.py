@@ -139,7 +139,7 @@ def test_the_changes_of_mysql_become_events_too(mariadb: str, kafka: str) -> Non
     database.run("UPDATE t SET day = NULL", "DELETE FROM t")
     copy(*arguments)
     *messages, tombstone = events.wait_for_events(kafka, f"{database.name}.{database.name}.t", 4)
-    row = {"id": "AQ==", "span": -3_020_398_500_000, "day": 19724}
+    row = {"id": 1, "span": -3_020_398_500_000, "day": 19724}
     payloads = [json.loads(message.value or "")["payload"] for message in messages]
     assert [(payload["op"], payload["before"], payload["after"]) for payload in payloads] == [
         ("r", None, row),

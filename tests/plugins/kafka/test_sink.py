@@ -16,19 +16,23 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     Columns,
+    Field,
     Permanent,
     Record,
     RecordsRefused,
     Retryable,
     RunSummary,
+    Schema,
     SinkContext,
     TableError,
     WriterFenced,
 )
-from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.changes import ChangeStep, TableOrigin
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
+from collect_node.plugin.types import TEXT
 from plugins.kafka import sink as sink_module
 from plugins.kafka.sink import KafkaSink, KafkaSinkOptions
+from plugins.kafka.state import StoredPosition
 from plugins.kafka.topics import TopicRules
 from tests.plugins.kafka.consumers import decode_values, read_messages, wait_for_messages
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic, build_config
@@ -214,11 +218,53 @@ async def test_messages_that_the_topic_would_refuse_are_dead_letters(destination
     assert [(error.record, error.code) for error in refusal.value.errors] == [
         *zip(refused, ["too-large", "key"], strict=True)
     ]
-    with pytest.raises(Permanent, match=r"allows 20,000; raise its max\.message\.bytes"):
-        await sink.write(Batch("", refused[:1], None, 1, change=ChangeStep()))
+    with pytest.raises(Permanent, match="a message has no key"):
+        await sink.write(Batch("", refused[1:], None, 1, change=ChangeStep()))
     await sink.write(Batch("", fitting, None, 1))  # together they exceed the limit, which applies to batches too
     await sink.commit(None, Checkpoint(1))
     assert destination.read_ids(20) == [*range(20)]
+
+
+async def test_a_large_change_is_refused_after_a_part_of_its_batch_was_sent(
+    destination: Destination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sink_module, "MAX_TRANSACTION_BYTES", 100)
+    monkeypatch.setattr(sink_module, "MAX_ENCODED_CHANGES", 2)
+    sink, _ = await destination.open_sink({"topic_config": {"max.message.bytes": 2000}}, changes=True)
+    records = Columns(pa.table({"id": range(6), "text": ["", "", "", "x" * 2000, "", ""]}))
+    await sink.write(Batch("", records, None, 1, change=ChangeStep(is_page=True)))
+    with pytest.raises(RecordsRefused) as refusal:
+        await sink.commit(None, Checkpoint(1))
+    assert [error.record is records[3] for error in refusal.value.errors] == [True]
+    await sink.commit(None, Checkpoint(1))
+    assert destination.read_ids(5) == [0, 1, 2, 4, 5]
+
+
+async def test_a_limit_that_was_lowered_meanwhile_stops_no_table(destination: Destination) -> None:
+    sink, _ = await destination.open_sink({"topic_config": {"max.message.bytes": 1000}}, changes=True)
+    await commit_ids(sink, None, 1)
+    sink._rules[destination.topic] = TopicRules()
+    with pytest.raises(Retryable, match="have changed"):
+        await commit_ids(sink, 1, 2, [[uuid.uuid4().hex for _ in range(100)]])
+
+
+async def test_a_topic_of_an_earlier_version_keeps_its_keys(destination: Destination) -> None:
+    options = {"topic": "{stream}"}
+    old, new = destination.topic, f"{destination.topic}-new"
+    sink, _ = await destination.open_sink(options, changes=True)
+    await sink.commit(None, Checkpoint(0))
+    await sink._get_writer().commit(StoredPosition(position=1, topics=(old,)))
+    origin = TableOrigin(system="postgresql", database="d", schema="s", table="t", key_defaults=(("id", "'a'::text"),))
+    step = ChangeStep(key=("id",), origin=origin)
+    batch = Batch("", [{"id": "b", "_change": "insert"}], None, None, schema=Schema((Field("id", TEXT),)), change=step)
+    for _ in range(2):
+        sink, position = await destination.open_sink(options, changes=True)
+        for topic in (old, new):
+            await sink.write(replace(batch, stream=topic))
+        await sink.commit(position, Checkpoint(position + 1))
+    for topic in (old, new):
+        keys = [message.key() or b"" for message in wait_for_messages(destination.broker, topic, 2)]
+        assert [b'"default":"a"' in key for key in keys] == [topic == new] * 2
 
 
 async def test_a_refusal_of_the_broker_names_its_table(

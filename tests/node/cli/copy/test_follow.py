@@ -381,3 +381,17 @@ def test_a_mirror_in_duckdb_waits_for_an_analyst(postgresql_logical: str) -> Non
             run_psql(shop, CHANGES)
             wait_for(lambda: f"PID {pid}" in LOG.read_text())
         wait_for(is_mirrored)
+
+
+def test_a_history_gets_no_change_in_which_a_masked_column_has_another_name(postgresql_logical: str) -> None:
+    """The log has the changes before the next look at the catalogue, which does not even show the swap in `a`."""
+    setup = "CREATE TABLE {0} (id int PRIMARY KEY, card text, note text); INSERT INTO {0} VALUES (1, 'private', '')"
+    shop = create_database(postgresql_logical, ";".join(map(setup.format, "ab")))
+    swap = "ALTER TABLE a RENAME card TO x; ALTER TABLE a RENAME note TO card; ALTER TABLE a RENAME x TO note"
+    move = "ALTER TABLE b RENAME note TO x; ALTER TABLE b RENAME card TO note; ALTER TABLE b ADD card text"
+    mask = '--set=transform=[{"plugin": "fields", "mask": {"card": "redact"}}]'
+    with follow_source(shop, "history/", "--format=jsonl", mask, code=3):
+        run_psql(shop, f"{swap}; UPDATE a SET id = 1; {swap}; {move}; UPDATE b SET id = 1")
+        wait_for(lambda: "Stopped b" in LOG.read_text())
+    history = "".join(path.read_text() for path in Path("history").rglob("*.jsonl"))
+    assert ("***" in history, "private" in history) == (True, False)

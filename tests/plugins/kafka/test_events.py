@@ -1,0 +1,130 @@
+"""What consumers rely on in change events: they add up to the table, whatever happens to its columns and rows."""
+
+import json
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.kafka import events
+from tests.plugins.kafka.test_debezium import RECORDED, _home, copy, drop_slots
+
+__all__ = ["_home"]
+
+SERVERS = {"postgresql": "postgresql_logical", "mysql": "mysql8"}
+ONCE = ("--follow", "--set=source.idle_timeout=0.1")
+
+
+class Feed:
+    """A new database whose changes go to Kafka. `arguments`: those of the command, without `--follow`."""
+
+    def __init__(self, server: str, broker: str) -> None:
+        self.database = ScratchDatabase(server)
+        self.broker = broker
+        self.is_postgresql = server.startswith("postgresql")
+        self.prefix = f"t{uuid.uuid4().hex[:8]}"
+        self.arguments = [self.database.url, broker, *["--keep-slot"] * self.is_postgresql]
+        self.set_options({"sink.topic_prefix": self.prefix})
+
+    def set_options(self, options: dict[str, Any]) -> None:
+        for name, value in options.items():
+            self.arguments.append(f"--set={name}={value if isinstance(value, str) else json.dumps(value)}")
+
+    def create_table(self, name: str, columns: str) -> None:
+        identity = [f"ALTER TABLE {name} REPLICA IDENTITY FULL"] * self.is_postgresql
+        self.database.run(f"CREATE TABLE {name} ({columns})", *identity)
+
+    def send_changes(self, *statements: str) -> str:
+        """Run the statements and then the command, and return its output."""
+        self.database.run(*statements)
+        return copy(*self.arguments, *ONCE)
+
+    def name_topic(self, table: str) -> str:
+        return f"{self.prefix}.{'public' if self.is_postgresql else self.database.name}.{table}"
+
+    def read_messages(self, table: str, count: int) -> list[events.Message]:
+        return events.wait_for_events(self.broker, self.name_topic(table), count)
+
+    def read_events(self, table: str, count: int) -> list[Any]:
+        """Return `op`, `before` and `after` of events without a schema, and None for each tombstone."""
+        values = [json.loads(message.value or "null") for message in self.read_messages(table, count)]
+        return [value and (value["op"], value["before"], value["after"]) for value in values]
+
+
+@pytest.fixture(params=SERVERS)
+def feed(request: pytest.FixtureRequest, kafka: str) -> Iterator[Feed]:
+    yield (own := Feed(request.getfixturevalue(SERVERS[request.param]), kafka))
+    if own.is_postgresql:
+        drop_slots(own.database.url)
+
+
+def test_new_and_dropped_columns_send_no_row_again(feed: Feed) -> None:
+    """Some changes are read long after their statements, and some at once."""
+    feed.set_options({"sink.value_schema": False, "sink.key_schema": False, "sink.on_truncate": "alert"})
+    feed.create_table("t", "id int PRIMARY KEY, a int, b int, c int")
+    feed.send_changes("INSERT INTO t VALUES (1, 1, 1, 1)")
+    feed.database.run(
+        *("UPDATE t SET a = 2", "ALTER TABLE t DROP a", "ALTER TABLE t ADD brief int", "UPDATE t SET brief = 3"),
+        *("ALTER TABLE t DROP brief", "ALTER TABLE t ADD d int DEFAULT 7", "UPDATE t SET b = 4"),
+    )
+    with follow_source(*feed.arguments):
+        feed.database.run("ALTER TABLE t DROP b", "UPDATE t SET c = 5")
+        feed.read_events("t", 5)
+        feed.database.run(
+            "ALTER TABLE t ADD e int GENERATED ALWAYS AS " + ("IDENTITY" if feed.is_postgresql else "(id)")
+        )
+        wait_for(lambda: LOG.read_text().count("the earlier messages lack") == 2)
+        feed.database.run("TRUNCATE t", "INSERT INTO t (id) VALUES (2)")
+        sent = feed.read_events("t", 6)
+        wait_for(lambda: "table t was truncated" in LOG.read_text())
+    assert "column d was added with a default" in LOG.read_text()
+    assert [(operation, after) for operation, _, after in sent] == [
+        ("r", {"id": 1, "a": 1, "b": 1, "c": 1}),
+        ("u", {"id": 1, "a": 2, "b": 1, "c": 1}),
+        ("u", {"id": 1, "b": 1, "c": 1, "brief": 3}),
+        ("u", {"id": 1, "b": 4, "c": 1, "d": 7}),
+        ("u", {"id": 1, "c": 5, "d": 7}),
+        ("c", {"id": 2, "c": None, "d": 7, "e": 2}),
+    ]
+    assert feed.read_messages("t", 6)[0].key == '{"id":1}'
+
+
+@pytest.mark.core
+def test_old_rows_are_masked_and_a_large_row_costs_no_other_event(feed: Feed) -> None:
+    step = {"plugin": "fields", "mask": {"card": "last4"}, "where": "n < 9"}
+    feed.set_options({"streams.t.transform": [step], "streams.t.key": ["card"], "sink.value_schema": False})
+    feed.set_options({"sink.topic_config": {"max.message.bytes": 5000}})
+    feed.create_table("t", "card varchar(20) DEFAULT 'private-0001' PRIMARY KEY, n int, body text")
+    feed.create_table("plain", "id int PRIMARY KEY, n int")
+    feed.create_table("keyless", "n int, body text")
+    feed.database.run("INSERT INTO plain VALUES (1, 1)", "INSERT INTO keyless VALUES (1, repeat('x', 3000))")
+    feed.send_changes("INSERT INTO t (n) VALUES (1)")
+    for table in ("t", "plain"):
+        feed.database.run(f"ALTER TABLE {table} ADD held varchar(9) DEFAULT 'private'", f"UPDATE {table} SET n = 2")
+    changes = ("n = 9", "n = 3", "body = repeat('x', 6000)", "body = NULL", "body = repeat('x', 6000)")
+    feed.database.run(*(f"UPDATE t SET {change}" for change in changes), "DELETE FROM t", "UPDATE keyless SET n = 2")
+    output = copy(*feed.arguments, *ONCE, code=3)
+    first, second, third = ({"card": "***0001", "n": number, "body": None} for number in (1, 2, 3))
+    shortened = third | {"body": events.PLACEHOLDER}
+    assert feed.read_events("t", 8) == [
+        *[("r", None, first), ("u", first, second), ("d", second, None), None],
+        *[("c", None, third), ("u", shortened, third), ("d", shortened, None), None],
+    ]
+    assert feed.read_events("plain", 2)[1:] == [("u", {"id": 1, "n": 1}, {"id": 1, "n": 2})]
+    assert [operation for operation, _, _ in feed.read_events("keyless", 3)] == ["r", "d", "c"]
+    assert "so its row is missing or outdated there" in output
+    [letters] = [path.read_text() for path in Path().rglob("*.jsonl") if "too-large" in path.read_text()]
+    assert letters.count("\n") == 2
+    assert "private" not in f"{output} {letters} {feed.read_messages('t', 8)}"
+
+
+def test_the_schema_of_a_key_has_the_bytes_that_debezium_has_written(feed: Feed) -> None:
+    system = "postgresql" if feed.is_postgresql else "mysql"
+    feed.send_changes(*events.build_keyed_table(system))
+    messages = (*feed.read_messages("keyed", 1), *RECORDED[f"keys_{system}"])
+    ours, theirs = (str(message.key).rpartition('"name"')[0].split("},") for message in messages)
+    assert ours == theirs
