@@ -15,10 +15,10 @@ def normalize_error(error: str) -> str:
     return VARIABLE_PARTS.sub("…", error).partition("; ")[0]
 
 
-def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = False) -> str:
+def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = False, has_targets: bool = False) -> str:
     """Say how many dead letters a task has, and how to deal with them. `ref`: its name or id."""
-    if captures_changes:
-        return f"{format_count(count, 'dead letter')}; {explain_reload(ref)}"
+    if captures_changes or has_targets:
+        return f"{format_count(count, 'dead letter')}; {explain_reload(ref, has_targets=has_targets)}"
     return (
         f"{format_count(count, 'dead letter')}; `collect task retry {ref} --dead-letters` delivers "
         f"the records that were set aside, and `collect task errors {ref} --discard` deletes them"

@@ -296,7 +296,7 @@ def test_other_services_only_call_the_services_of_sites() -> None:
 def test_each_extension_loads_and_is_used(product: SyntaxNodes) -> None:
     names = [node.args[0] for _, node in product if is_call(node, "load_extension")]
     used = {name.value for name in names if isinstance(name, ast.Constant)}
-    assert used == {name for name in list_extensions() if not name.startswith("job:")}
+    assert used == {name for name in list_extensions() if not name.startswith(("job:", "call:"))}
     assert all(map(load_extension, list_extensions()))
 
 

@@ -139,6 +139,9 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
         "note": row.note or "-",
     }
+    if task.targets is not None:
+        failed = f"; failed: {', '.join(task.targets.errors)}" if task.targets.errors else ""
+        facts["targets"] = f"the key a lists them{failed}"
     if task.sites is not None:
         del facts["progress"]
         facts["records"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"

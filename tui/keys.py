@@ -18,7 +18,7 @@ HELP = (
     ("s", "sort by " + ", ".join(view.SORTS)),
     (":", " ".join(VIEWS)),
     (":tenant NAME", "only the tasks of this tenant"),
-    ("w e l y", "why it waits; its errors; its log; its spec"),
+    ("w e l y a", "why it waits; its errors; its log; its spec; its targets"),
     ("Space *", "mark a task; all listed tasks. Keys then act on all marks"),
     ("p r c", "pause; resume or retry; cancel"),
     ("n d", "run now; delete"),
@@ -28,7 +28,7 @@ HELP = (
 )
 SITES_HELP = ((":sites", "the sites; there, p r n act on all tasks of the selected site"),)
 ALIASES = {"j": "down", "k": "up", "g": "home", "G": "end"}
-PAGES = {"w": "why", "e": "errors", "l": "log", "y": "spec"}
+PAGES = {"w": "why", "e": "errors", "l": "log", "y": "spec", "a": "targets"}
 ACTIONS = {"p": "pause", "c": "cancel", "n": "run", "d": "delete"}
 STEPS = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -(10**9), "end": 10**9}
 """Rows by which a key moves the cursor, which stays within the list."""

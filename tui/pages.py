@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from collect_node import AsyncClient
+from collect_node.schema.targets import format_cursors, format_states
 from collect_node.site_status import describe_task_state
 
 
@@ -23,6 +24,17 @@ async def _fetch_task_events(client: AsyncClient, ref: str) -> list[str]:
 
 async def _fetch_spec(client: AsyncClient, ref: str) -> list[str]:
     return msgspec.json.format(msgspec.json.encode((await client.get_task(ref)).spec)).decode().splitlines()
+
+
+async def _fetch_targets(client: AsyncClient, ref: str) -> list[str]:
+    page = await client.list_targets(ref, limit=200)
+    width = max((len(target.id) for target in page.items), default=0)
+    lines = [
+        f"{target.id:<{width}}  {target.state:<9}  last success {target.last_success or 'never':<24}  "
+        f"wrote {target.rows:<9,}  {target.error or format_cursors(target)}"
+        for target in page.items
+    ]
+    return [format_states(page.states) + "; `collect show --targets` has all" * bool(page.next), *lines]
 
 
 async def _fetch_failures(client: AsyncClient, _: str) -> list[str]:
@@ -70,6 +82,7 @@ TASK_PAGES: dict[str, PageFetcher] = {
     "errors": _fetch_errors,
     "log": _fetch_task_events,
     "spec": _fetch_spec,
+    "targets": _fetch_targets,
 }
 SITE_PAGES: dict[str, PageFetcher] = {"site": _fetch_site}
 MESH_PAGES: dict[str, PageFetcher] = {

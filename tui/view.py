@@ -10,6 +10,7 @@ import msgspec
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.sites import Site
+from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 
@@ -365,6 +366,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
                 None,
                 (
                     format_summary(task.sites) if task.sites else "",
+                    format_states(task.targets.states) if task.targets else "",
                     format_change_lag(task),
                     _format_dead_letters(task.dead_letters),
                     _format_task_remark(task) or task.reason or (run.error if run else None),

@@ -178,6 +178,7 @@ class Client:
     get_report = _wrap_call(AsyncClient.get_report)
     list_errors = _wrap_call(AsyncClient.list_errors)
     list_dead_letters = _wrap_call(AsyncClient.list_dead_letters)
+    list_targets = _wrap_call(AsyncClient.list_targets)
     summarize_failures = _wrap_call(AsyncClient.summarize_failures)
     export_records = _wrap_call(AsyncClient.export_records)
     control_task = _wrap_call(AsyncClient.control_task)
@@ -267,3 +268,4 @@ class Client:
     verify_data = _wrap_iterator(AsyncClient.verify_data)
     apply_retention = _wrap_call(AsyncClient.apply_retention)
     erase_records = _wrap_call(AsyncClient.erase_records)
+    erase_target = _wrap_call(AsyncClient.erase_target)

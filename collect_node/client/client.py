@@ -52,6 +52,7 @@ from collect_node.schema.diff import DiffResult
 from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.results import RunReport, RunResult
 from collect_node.schema.sites import Site, SiteInvitation
+from collect_node.schema.targets import TargetPage
 from collect_node.schema.tasks import (
     BulkSubmitResult,
     Coverage,
@@ -191,6 +192,7 @@ class AsyncClient(Connection):
         reload: bool = False,
         yes: bool = False,
         streams: Iterable[str] = (),
+        targets: Iterable[str] = (),
         accept_sink: bool = False,
         accept_new: bool = False,
         tenant: str | None = None,
@@ -205,6 +207,7 @@ class AsyncClient(Connection):
         options = {
             "full_refresh": full_refresh,
             "streams": _list_strings(streams),
+            "targets": _list_strings(targets),
             "accept_sink": accept_sink,
             "accept_new": accept_new,
             "reload": reload,
@@ -596,6 +599,24 @@ class AsyncClient(Connection):
 
         """
         return await self._get(StreamPage, "streams", search=search, tenant=tenant, limit=limit, cursor=cursor)
+
+    async def list_targets(
+        self,
+        ref: str,
+        *,
+        state: str | None = None,
+        search: str | None = None,
+        sort: str = "state",
+        tenant: str | None = None,
+        limit: int = 1000,
+        cursor: str | None = None,
+    ) -> TargetPage:
+        """Return one page of the targets of a task: problems first, or with `sort="id"` by id.
+
+        `search` is a part of the id. `cursor` is the field `next` of the previous page.
+        """
+        query: Query = {"state": state, "search": search, "sort": sort, "limit": limit, "cursor": cursor}
+        return await self._get(TargetPage, "tasks", ref, "targets", tenant=tenant, **query)
 
     async def summarize_failures(self) -> FailureSummary:
         """Group the 1000 most recently failed tasks by the cause of their failure."""
@@ -1234,6 +1255,14 @@ class AsyncClient(Connection):
         body = {"field": field, "values": _list_strings(values), "task": task, "plan": plan}
         query: Query = {"tenant": tenant, "yes": yes}
         return await self.request("POST", "/v1/erasures", list[DeletionReport], json=body, query=query)
+
+    async def erase_target(
+        self, ref: str, target: str, *, tenant: str | None = None, plan: bool = False, yes: bool = False
+    ) -> DeletionReport:
+        """Permanently delete the rows, the cursors and the dead letters of one target. `plan` only counts them."""
+        path = _build_path("tasks", ref, "targets", "erase")
+        body = {"target": target, "plan": plan}
+        return await self.request("POST", path, DeletionReport, json=body, query={"tenant": tenant, "yes": yes})
 
     async def _change(
         self, method: str, shape: type[T], *segments: str, tenant: str | None = None, **options: Unpack[RequestOptions]

@@ -199,8 +199,10 @@ def _explain_failure(task: Task) -> tuple[str, str, str | None]:
             (run and run.error_code) or "failed",
             split_remedy(*next(causes, (error, run.fault if run else None)))[1] or None,
         )
+    if task.targets and task.targets.list_error:
+        return f"the previous list of targets was used: {task.targets.list_error}", "previous-list", None
     count = (run and run.records.dead) or task.dead_letters
     remedy = f"`collect task errors {ref}` lists them, and `collect task retry {ref} --dead-letters` replays them"
-    if task.changes:
-        remedy = f"`collect task errors {ref}` lists them; {explain_reload(ref)}"
+    if task.changes or task.targets:
+        remedy = f"`collect task errors {ref}` lists them; {explain_reload(ref, has_targets=bool(task.targets))}"
     return f"{count:,} dead letter{'' if count == 1 else 's'}; {remedy}", "dead-letters", remedy

@@ -231,6 +231,17 @@ class SiteSummary(msgspec.Struct, kw_only=True):
     dead_letters: int = 0
 
 
+class TargetSummary(msgspec.Struct, kw_only=True):
+    """The targets of a task after its last run.
+
+    `states`: their number in each state. `errors`: up to five, by id. `list_error`: why the previous list was used.
+    """
+
+    states: dict[str, int] = {}
+    errors: dict[str, str] = {}
+    list_error: str | None = None
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
@@ -254,6 +265,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
     - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
     - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
+    - `targets`: for a task with `[targets]`, how they are doing. `copied_at` and `lag_s` are those of the stalest one.
     - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
     - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
     """
@@ -296,6 +308,7 @@ class Task(msgspec.Struct, kw_only=True):
     copied_at: str | None = None
     last_fault: Fault | None = None
     reason_code: str | None = None
+    targets: TargetSummary | None = None
 
     def __post_init__(self) -> None:
         """Complete the answer of an older node."""
@@ -303,10 +316,11 @@ class Task(msgspec.Struct, kw_only=True):
             self.reason_code = convert_old_reason(self.reason or "")
 
 
-def explain_reload(ref: str) -> str:
-    """Say what to do about the dead letters of a task with change data capture. `ref`: its name or id."""
+def explain_reload(ref: str, *, has_targets: bool = False) -> str:
+    """Say what to do about the dead letters of a task with change data capture or targets. `ref`: its name or id."""
+    part, option = ("target", "--target ID") if has_targets else ("table", "--stream TABLE")
     return (
-        f"remove the cause, load their table again with `collect run {ref} --full-refresh --stream TABLE`, and "
+        f"remove the cause, load their {part} again with `collect run {ref} --full-refresh {option}`, and "
         f"delete them with `collect task errors {ref} --discard`"
     )
 

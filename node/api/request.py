@@ -174,12 +174,16 @@ class PatchBody(RequestBody):
     retry: Retry | None = None
 
 
+TargetId = Annotated[str, Meta(min_length=1, max_length=255)]
+
+
 class RunBody(RequestBody):
     """What to do if a sink and the mesh disagree about earlier runs. `full_refresh`: collect everything again, and
     replace the records in the sinks. `accept_sink`: continue with the sinks as they are. `streams`: limit the full
     refresh to the streams with these names or patterns. `queue`: if a run is in progress, start this one after it;
     a full refresh cannot be queued. `accept_new`: copy the new tables and columns that the task has held back.
     `reload`: read all rows again and update them by key, which keeps the others.
+    `targets`: collect only the targets with these ids; a full refresh then replaces only their rows.
     """
 
     full_refresh: bool = False
@@ -188,6 +192,7 @@ class RunBody(RequestBody):
     streams: list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]] = []
     queue: bool = False
     reload: bool = False
+    targets: Annotated[list[TargetId], Meta(max_length=1000)] = []
 
     def __post_init__(self) -> None:
         check_patterns(self.streams)

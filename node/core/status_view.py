@@ -17,8 +17,10 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
     if task.reason_code == "no-node":
         return "blocked"
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
+    targets = live_task.find_target_totals() if task.targets else None
+    lacks_rows = task.dead_letters or (targets and (targets.failed or targets.list_error))
     if live_task.is_streaming and not is_retrying:
-        has_all_rows = not (task.dead_letters or (task.changes and task.changes.tables))
+        has_all_rows = not (lacks_rows or (task.changes and task.changes.tables))
         return "streaming" if has_all_rows and task.reason is None else task.state
     load = live_task.find_last_load()
     if live_task.recurring and "failed" in (task.last_run, load and load.state):
@@ -30,7 +32,7 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
     if task.state != "scheduled" or load is None or load.state == "cancelled":
         return task.state
     has_stopped_tables = task.changes and any(table.state == "stopped" for table in task.changes.tables)
-    return "partial" if load.error or task.dead_letters or has_stopped_tables else "healthy"
+    return "partial" if load.error or lacks_rows or has_stopped_tables else "healthy"
 
 
 def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> str:
@@ -44,7 +46,7 @@ def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> st
     is_planned = task.run is not None and bool(task.run.shards)
     if task.status == "retrying" and (stream.mode == "changes" or not is_planned):
         return "retrying"
-    if stream.dead_letters or stream.error:
+    if stream.dead_letters or stream.error or (task.targets and task.targets.errors):
         return "partial"
     if task.status in _STATUSES_OF_STALE_COPIES:
         return task.status

@@ -25,6 +25,7 @@ from collect_node.schema.tasks import (
     RecordCounts,
     Run,
     Shard,
+    TargetSummary,
     Task,
     is_same_run,
 )
@@ -54,7 +55,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, Totals, split_shard_key
+from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, TargetTotals, Totals, split_shard_key
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned
@@ -73,6 +74,19 @@ def totals_to_records(totals: Totals) -> RecordCounts:
         f"{reason} ({example})" if example else reason: count for reason, (count, example, _) in totals.drops.items()
     }
     return RecordCounts(totals.read, totals.written, totals.skipped, totals.dead, dropped, changed)
+
+
+def _add_targets(task: Task, totals: TargetTotals) -> None:
+    pending = totals.listed - totals.failed - totals.succeeded
+    states = {"failed": totals.failed, "missing": totals.missing, "pending": pending, "succeeded": totals.succeeded}
+    task.targets = TargetSummary(
+        states={state: count for state, count in states.items() if count > 0},
+        errors={target: error for target, error, _ in totals.errors},
+        list_error=totals.list_error or None,
+    )
+    task.copied_at = (
+        format_timestamp(totals.oldest_success_ms) if totals.succeeded or (task.copied_at and totals.listed) else None
+    )
 
 
 class TaskReader:
@@ -416,6 +430,8 @@ class TaskReader:
             superseded_by=self.desired.superseded_by or None,
             copied_at=self._find_copy_time(run),
         )
+        if spec.targets:
+            _add_targets(task, self.live_task.find_target_totals() or TargetTotals())
         task.status = choose_task_status(task, self.live_task)
         return task
 

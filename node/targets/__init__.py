@@ -12,6 +12,8 @@ only counts, so its state does not grow with the list.
     runs      one attempt at one target
     tables    decides where each table of a target starts
     states    what a published table passes on to its next run
+    requests  the jobs that list the targets for people, and erase one
+    calls     their arguments and results
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
 published. The status is only for people: no cursor depends on it.
@@ -21,4 +23,6 @@ The engine reaches this package through `EXTENSIONS`; see `node.extensions`. May
 
 EXTENSIONS = {
     "targets:job": "node.targets.shards:run_targets_job",
+    "call:list-targets": "node.targets.requests:list_targets",
+    "call:erase-target": "node.targets.requests:erase_target",
 }

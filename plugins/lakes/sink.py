@@ -49,7 +49,6 @@ from collect_node.plugin.tables import (
 from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore, translate_disk_errors
-from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes import pacing
 from plugins.lakes.state import (
@@ -64,6 +63,7 @@ from plugins.lakes.state import (
 )
 from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
 from plugins.options.kinds import STORE_ACCESS
+from plugins.tables.names import JOURNAL_TABLE
 from plugins.tables.scopes import name_shared_owner
 
 if TYPE_CHECKING:

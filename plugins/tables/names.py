@@ -15,6 +15,8 @@ ALL_SCHEMAS = "*"
 """The value of the option `schema` with which the names of tables are qualified."""
 DEFAULT_SCHEMAS = ("public", "main")
 """Those of PostgreSQL and DuckDB."""
+JOURNAL_TABLE = "_collect_changes"
+"""Stands for `{stream}` in the path of a journal of changes. No source follows a table with this name."""
 INTERNAL_PREFIX = "_collect_"
 """Begins the names of the tables and columns that sinks keep for themselves."""
 MAX_PATTERNS_LENGTH = 4096

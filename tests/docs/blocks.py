@@ -14,6 +14,7 @@ ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 JOBS = [
     ("database-to-lake", "api-to-database", "files-to-database"),
     ("move-an-application", "keep-up-to-date", "many-hosts"),
+    ("many-databases",),
 ]
 """The guides that begin with setup.md, in groups that run side by side."""
 TUTORIALS = [

@@ -87,7 +87,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         roots={"default": True},
         folders=folders,
         secrets=frozenset(
-            {"API_TOKEN", "CACHE", "MASK_KEY", "MONGO", "MQ", "REPORTS_DB", "S3_KEY", "SHOP_DB", "SHOP_LOGIN"}
+            {"APPS", "API_TOKEN", "CACHE", "MASK_KEY", "MONGO", "MQ", "REPORTS_DB", "S3_KEY", "SHOP_DB", "SHOP_LOGIN"}
         ),
         nodes=frozenset({"berlin"}),
         voters=3,

@@ -38,7 +38,7 @@ TIMED_OUT = 124
 @pytest.mark.campaign(
     "docs/sites.md",
     "*/files-to-database.md",
-    "*/many-hosts.md",
+    "*/many-*.md",
     "*/filter-compute-mask.md",
     "*/python-source.md",
     "examples/README.md",

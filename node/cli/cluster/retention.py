@@ -42,6 +42,7 @@ def erase_records(
     field: str,
     /,
     *values: str,
+    target: str | None = None,
     task: str | None = None,
     tenant: str | None = None,
     plan: Flag = False,
@@ -51,6 +52,8 @@ def erase_records(
 ) -> int:
     """Delete records from the sinks and dead letters of tasks, such as those of a person.
 
+    With --target, name a task in place of the field. All rows of that target are deleted, with its cursors.
+
     Exit code 1: no record matches. Exit code 3: some may remain. For example:
 
         collect task erase email ann@example.com --plan
@@ -59,11 +62,23 @@ def erase_records(
     Args:
         field: The field, as the sink has it.
         values: Its values, compared as exact text.
+        target: The id of one of the task's `[targets]`.
         task: Only this task, by name, id or a pattern such as "shop-*".
         tenant: Only the tasks of this tenant.
         plan: Only count.
         yes: Do not ask.
     """
+    if target is not None:
+        if values or task:
+            raise UsageError("name only the task and its target, such as: collect task erase orders --target acme")
+        report = call_mesh(
+            endpoint,
+            lambda client: send_confirmed(
+                partial(client.erase_target, field, target, tenant=tenant, plan=plan), yes=yes
+            ),
+            timeout=SWEEP_TIMEOUT,
+        )
+        return _print_deletions([report], output)
     if not values:
         raise UsageError("name a field and its values, such as: collect task erase email ann@example.com")
     reports = call_mesh(

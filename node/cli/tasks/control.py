@@ -139,6 +139,7 @@ def run_tasks(
     full_refresh: Flag = False,
     reload: Flag = False,
     stream: RepeatedOption = (),
+    target: RepeatedOption = (),
     accept_sink: Flag = False,
     accept_new: Flag = False,
     site: AtSite = None,
@@ -162,6 +163,8 @@ def run_tasks(
         reload: Read all rows again, and update them by key. Rows that the source no longer has stay in the sinks.
         stream: With --full-refresh: refresh only this stream, such as a table. Wildcards are allowed. The other streams
             run as usual.
+        target: For a task with `[targets]`: run only the target with this id. With --full-refresh, only its rows are
+            replaced. Repeat it for several targets.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
             records stay missing, and a sink without a key may get records twice.
         accept_new: Copy the new tables and columns that the task has held back because it masks or drops a field.
@@ -181,6 +184,7 @@ def run_tasks(
         "accept_new": accept_new,
         "reload": reload,
         "streams": list(stream),
+        "targets": list(target),
     }
     given = {name: chosen for name, chosen in options.items() if chosen}
     deadline = monotonic() + parse_timeout(timeout, wait=wait)

@@ -11,6 +11,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.diff import DiffResult, describe_stream_diff
+from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import (
     NO_NODE,
     QUARANTINED,
@@ -47,6 +48,7 @@ from node.cli.session import (
     send_confirmed,
 )
 from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
+from node.cli.tasks.targets import format_target_summary, show_targets
 from node.error_summary import summarize_errors
 from node.spec.units import format_duration, format_size
 
@@ -122,6 +124,7 @@ def show_task(
     coverage: Flag = False,
     spec: Flag = False,
     sites: Flag = False,
+    targets: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
@@ -139,8 +142,9 @@ def show_task(
         coverage: Show which ranges are collected, which are missing, and which were collected twice.
         spec: Show its specification as JSON.
         sites: Show only the sites of a task with `sites`, and all of them.
+        targets: Show the last success, cursor, rows and error of each of its `[targets]`, problems first.
     """
-    flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage, "sites": sites}
+    flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage, "sites": sites, "targets": targets}
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
@@ -344,6 +348,8 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
     if (sites := task.sites) is not None:
         row |= {"records": sites.delivered_records, "dead letters": sites.dead_letters or None}
         row["note"] = row["note"] or format_summary(sites)
+    if task.targets is not None:
+        row["note"] = row["note"] or format_states(task.targets.states)
     return row
 
 
@@ -397,6 +403,8 @@ def format_task(task: Task, names: NodeNames) -> str:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
+    if task.targets is not None:
+        return f"{pairs}\n\n{format_target_summary(task.targets)}"
     if (changes := task.changes) and (changes.tables or changes.dead_letters):
         lines = [
             f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else "")
@@ -537,5 +545,6 @@ SECTION_PRINTERS: dict[str, Callable[[str, str | None, Output, Endpoint], None]]
     "shards": _show_shards,
     "coverage": _show_coverage,
     "sites": _show_sites,
+    "targets": show_targets,
 }
 """What `collect show` can show of a task."""

@@ -25,7 +25,10 @@ def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAU
 
         collect state get orders > orders.json
     """
-    require_local_runs(call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant)))
+    task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
+    require_local_runs(task)
+    if task.targets:
+        raise UsageError(f"each target has its own cursor; `collect show {ref} --targets -o json` prints them")
     print_result(call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
 
 

@@ -132,7 +132,7 @@ def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: OutputFormat,
     _print_held_names(result.tasks)
     if timed_out:
         raise CommandError(sanitize_text(timed_out))
-    if result.code == "dead-letters":
+    if result.code in ("dead-letters", "previous-list"):
         print("\n".join(map(sanitize_text, (result.error or "").splitlines())), file=sys.stderr)
     return choose_exit_code(failed=result.state in ("failed", "cancelled"), partly=result.state == "partial")
 

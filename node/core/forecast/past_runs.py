@@ -60,7 +60,7 @@ def _count_failed_attempts(run: RunFacts) -> int:
 def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
     """Return the samples to keep from these runs and summaries, oldest first."""
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
-    partial = {request.run for request in desired.requests if request.kind != "run"}
+    partial = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     for name, run in old_runs.runs.items():
         if (
             (fact := merge.pick_run_fact(run.facts))
@@ -132,7 +132,7 @@ class PastRuns:
             for sample in summary.samples:
                 self._learn_run(_sample_to_run(sample), sample.errors, None, judge=False)
         self._seen &= facts.runs.keys()
-        kinds = {request.run: request.kind for request in desired.requests}
+        kinds = {request.run: "targets" if request.targets else request.kind for request in desired.requests}
         names = sorted(facts.runs.keys() - self._seen)
         self._seen.update(names[:-MAX_TRAINING_RUNS])
         for age, name in reversed(list(enumerate(reversed(names[-MAX_TRAINING_RUNS:])))):
@@ -153,7 +153,7 @@ class PastRuns:
         if (
             fact.state not in GOOD_STATES
             or fact.error
-            or kind == "letters"
+            or kind in ("letters", "targets")
             or fact.generation != self.effective.generation
         ):
             return []

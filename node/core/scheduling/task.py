@@ -31,7 +31,7 @@ from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, RunFact
+from state.facts import FIRST_RUN, RunFact, TargetTotals
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
 
@@ -139,11 +139,16 @@ class LiveTask:
         return self.run.request.at_ms / 1000 + deadline - (seconds.high if seconds else 0)
 
     def measure_lag(self, wall_ms: int) -> float | None:
-        """Return the seconds since the last good run of a scheduled task began, or else since its first run was due."""
+        """Return the seconds since the last good run of a scheduled task began, or else since its first run was due.
+
+        With targets, it is the last success of the stalest one in the list that counts.
+        """
         if not self.scheduled:
             return None
         last = self.past.last_good
         since = last.started_ms if last else self.find_next_start_time(self.group.created_ms)
+        if self.effective.spec.targets and (targets := self.find_target_totals()):
+            since = targets.oldest_success_ms or since
         return (wall_ms - since) / 1000 if wall_ms >= since else None
 
     def measure_lateness(self, wall_ms: int) -> float | None:
@@ -196,6 +201,13 @@ class LiveTask:
     def find_last_load(self) -> RunFact | None:
         """Return the last run over the source. A replay of dead letters does not make up for what it has missed."""
         return next(self.iter_recent_loads(), None)
+
+    def find_target_totals(self) -> TargetTotals | None:
+        """Return the totals of all targets. A run that was cut short has counted only some of them."""
+        if self.run is not None and self.effective.is_continuous:
+            return self.run.shards.sum_totals().targets
+        whole = (load.totals.targets for load in self.iter_recent_loads() if load.shards.keys() == {"succeeded"})
+        return next(filter(None, whole), None)
 
     def iter_recent_loads(self) -> Iterator[RunFact]:
         """Yield the recent runs over the source that have ended, newest first."""

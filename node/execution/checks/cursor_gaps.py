@@ -57,7 +57,7 @@ def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
             facts,
             notices,
             "all parents share one cursor, so the older records of a new parent are left out",
-            f"; to copy them, {_suggest_reload(facts)}",
+            f" ([targets] has one for each); to copy them, {_suggest_reload(facts)}",
         )
 
 

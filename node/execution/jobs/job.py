@@ -7,6 +7,7 @@ records, "erase" deletes records from a sink, "release" drops a replication slot
 they lack. "serve" runs a sink for a job on another node, and "backlog" counts the unread records of a log of messages.
 These belong to no run; see `job_calls`. A feature adds a kind as the extension `job:KIND`: a class that takes the
 plugins and the control, names its `step` for errors, and returns its last state from `run`.
+The extension `call:KIND` is a function that takes the plugins, asks the sink, and returns a result.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -215,6 +216,9 @@ class JobRun:
                 job = load_extension(f"job:{kind}")(self.plugins, self.control)
                 self._step = job.step
                 return {"state": await job.run()}
+            case kind if f"call:{kind}" in list_extensions():
+                self._step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
+                return _describe_result(await load_extension(f"call:{kind}")(self.plugins))
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 

@@ -23,6 +23,7 @@ DAY = 86_400
 STATE_ORDER = ("firing", "pending", "resolved")
 BUILT_IN_RULES = (
     "failed",
+    "targets",
     "quarantined",
     "blocked",
     "stalled",

@@ -20,6 +20,7 @@ from node.services.alerts.settings import AlertRule
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, is_companion_name, read_comparison
 from node.spec.units import format_duration
 from state import merge
+from state.facts import TargetTotals
 
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
@@ -90,6 +91,10 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     runs = list(task.past.recent.values())
     has_failed = bool(runs) and runs[-1].fact.state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
+    if targets := task.find_target_totals() if task.effective.spec.targets else None:
+        yield from (build_symptom("targets", *problem) for problem in _list_target_problems(targets))
+        if last and targets.failed and last.totals.targets is targets and not last.loaded:
+            last = None  # its error changes with the targets that fail, and each change would be another alert
     if last and (has_failed or (last.error and last.state in ("failed", "partial"))) and not task.is_streaming:
         yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
@@ -106,6 +111,16 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         if value is not None and (excess := rule.compute_excess(value)) > 0:
             text = format_duration(value) if rule.metric in ("lag", "duration") else f"{round(value, 2):,}"
             yield build_symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
+
+
+def _list_target_problems(totals: TargetTotals) -> Iterator[tuple[str, str, float, Severity]]:
+    """Yield the cause, the text, the weight and the severity of each. A cause never quotes a target."""
+    if totals.failed:
+        errors = "".join(f"; {target}: {error}" for target, error, _ in totals.errors)
+        text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed{errors}"
+        yield "some targets have failed", text, totals.failed, "critical"
+    if totals.list_error:
+        yield "the list of targets is unusable, so the previous one is used", totals.list_error, 0, "warning"
 
 
 def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
@@ -154,7 +169,12 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
         name = live_task.group.name
         task = str(live_task.id)
         ref = name if name and live_task.tenant == "default" else task
-        text = describe_dead_letters(count, ref, captures_changes=find_change_position(live_task) is not None)
+        text = describe_dead_letters(
+            count,
+            ref,
+            captures_changes=find_change_position(live_task) is not None,
+            has_targets=bool(live_task.effective.spec.targets),
+        )
         example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
         yield Symptom(live_task.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
 

@@ -30,7 +30,7 @@ class _Check(NamedTuple):
 
 
 _CHECKS = {
-    "failing": _Check("Failing", "failed", ("failed", "site_failed"), "is failing", "are failing"),
+    "failing": _Check("Failing", "failed", ("failed", "site_failed", "targets"), "is failing", "are failing"),
     "stopped": _Check(
         "Stopped",
         "failed",
@@ -54,8 +54,8 @@ _CHECKS = {
     "warnings": _Check("Warnings", "warning", (), "has warnings", "have warnings"),
 }
 """The most serious first. The last takes all other problems."""
-_MILD_UNLESS_CRITICAL = ("diff", "site_buffer", "site_delivery")
-"""A difference was repaired or could not be compared, a buffer has room left, or a delivery is tried again."""
+_MILD_UNLESS_CRITICAL = ("diff", "site_buffer", "site_delivery", "targets")
+"""A difference was repaired or not compared, a buffer has room, a delivery is tried again, or an older list is used."""
 _NOT_SCANNED = "Not all nodes have reported."
 
 

@@ -11,6 +11,8 @@ listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 report.py        says where the time of a run went
 streams.py       describes the streams of one task, and lists those of all tasks
+targets.py       lists the targets of a task, and erases one
+target_commands.py  refuses the actions that do not go together with targets
 timeline.py      lists what has happened to a task
 control.py       changes tasks
 control_options.py  the arguments of these changes

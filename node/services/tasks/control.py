@@ -64,6 +64,7 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
+from node.services.tasks.target_commands import check_target_action
 from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.source_slots import SourceReleases
 from node.spec import credentials
@@ -614,6 +615,7 @@ class TaskChanger:
         options = call.arguments
         state = reader.get_state()[0]
         commands: list[Command]
+        check_target_action(reader.effective.spec, call.action, options)
         if options.spec:
             _require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
         if options.reload and call.action == "run" and reader.effective.spec.sites is None:
@@ -771,7 +773,8 @@ def _start_run(
     registry: Registry,
     connections: Mapping[str, ConnectionInfo],
 ) -> list[Command]:
-    may_queue = options.queue and not options.full_refresh  # a full refresh changes the spec under the earlier run
+    # A full refresh of the whole task changes the spec under the earlier run.
+    may_queue = options.queue and (options.targets or not options.full_refresh)
     restarts = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
     if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
         raise build_refusal(
@@ -784,6 +787,9 @@ def _start_run(
     if options.streams:
         _check_refreshed_streams(reader, options)
         start = StartRun(run, streams=tuple(options.streams))
+    elif options.targets:
+        targets = tuple(dict.fromkeys(options.targets))
+        start = StartRun(run, accept_sink=options.accept_sink, targets=targets, refreshes_targets=options.full_refresh)
     elif options.full_refresh:
         commands.append(refresh := _build_reset_command(reader, registry, connections))
         start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)

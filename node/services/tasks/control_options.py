@@ -15,6 +15,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     accept_new: bool = False
     streams: list[str] = []
     queue: bool = False
+    targets: list[str] = []
     # run, replace: read all rows again and update them by key
     reload: bool = False
     # retry: see `RetryBody`

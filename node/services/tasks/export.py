@@ -64,6 +64,8 @@ class TaskExports:
         placement = await self.replicas.read_about(task, ReadPlacement, home_only=True)
         if "sites" in placement.task.spec:
             raise build_site_refusal("export its records as one file", "read the sink directly")
+        if placement.task.targets:
+            raise build_refusal(409, "targets", "the rows of targets cannot be exported; read the sink directly")
         return await respond_stream(request, stream_export(self.registry, placement, self._fetch_piece, stream), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:

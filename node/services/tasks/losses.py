@@ -23,6 +23,7 @@ from collect_node.plugin import RoutesChanges, Source
 from collect_node.plugin.changes import RowCount
 from collect_node.plugin.faults import OTHER_WRITER, REPLACE_SINK, convert_old_error
 from collect_node.plugin.tables import choose_on_delete
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -177,10 +178,24 @@ class TaskLosses:
             return self._list_replay_losses({letter["id"] for replay in replays for letter in replay.letters})
         if any(isinstance(command, CommandSites) and command.action == "replay" for command in commands):
             return self._list_overwrites(self._list_site_streams(["*"]), None)
+        if refreshes := [run for run in commands if isinstance(run, StartRun) and run.refreshes_targets]:
+            return self._list_target_losses(refreshes[0].targets)
         after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
         copy_losses = self._list_copy_losses(commands, after, is_reload=is_reload)
         return [*copy_losses, *list_backlog_losses(leaving, {str(self._reader.id)})]
+
+    def _list_target_losses(self, targets: Sequence[str]) -> list[Loss]:
+        kept = [
+            stream
+            for stream in self._list_site_streams(["*"])
+            if self._has_rows(stream) and self._keeps_old_rows(stream)
+        ]
+        effect = (
+            f"{self._name} would replace the rows of {abbreviate_names(targets)}, "
+            "including those that the source no longer has"
+        )
+        return [Loss(effect=effect, tables=self._name_tables(kept, self._spec))] if kept else []
 
     def _is_history(self, stream: StreamDetail) -> bool:
         """Check whether every sink gets the changes of the stream as a history, which is never replaced."""
@@ -206,7 +221,8 @@ class TaskLosses:
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
-        if after.sites is not None or not has_tables or all(table.get("mode") == "replace" for table in after.sink):
+        has_scopes = after.sites is not None or after.targets is not None
+        if has_scopes or not has_tables or all(table.get("mode") == "replace" for table in after.sink):
             return None
         identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
         has_same_sink = identities[0] == identities[1]
@@ -342,7 +358,8 @@ class TaskLosses:
         sinks = self._list_replaceable_sinks(self._spec)
         if not (sinks and (patterns or takes_over or rereads or after.source != self._spec.source)):
             return []
-        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns or ["*"])
+        lacks_streams = self._spec.sites is not None or (self._spec.targets and self._spec.streams | after.streams)
+        known = self._list_site_streams(patterns or ["*"]) if lacks_streams else self._list_streams()
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
         asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
@@ -433,7 +450,7 @@ class TaskLosses:
         return known if described else [StreamDetail(name="", state="pending", mode=self._get_task_mode())]
 
     def _list_site_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
-        """Only the sites know the streams, so each pattern and each table of `[streams]` stands for one."""
+        """Only the sites or targets know the streams, so each pattern and each table of `[streams]` stands for one."""
         names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + [*self._spec.streams])
         described = []
         for name in names:
@@ -499,7 +516,7 @@ class TaskLosses:
     def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:
         """Count the rows of the copies. The runs tell that only if all of them are listed, and have only appended."""
         reader = self._reader
-        if reader.facts.summaries or self._spec.sites is not None or reader.live_task.run is not None:
+        if reader.facts.summaries or self._spec.sites is not None or self._spec.targets or reader.live_task.run:
             return None
         if any(stream.mode in ("full", "changes") or self._get_write_mode(stream, 0) != "append" for stream in kept):
             return None

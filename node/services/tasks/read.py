@@ -391,7 +391,12 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     if not reasons:
         reasons.append("it waits for a free place on a node")
     if task.dead_letters:
-        text = describe_dead_letters(task.dead_letters, _format_task_ref(task), captures_changes=bool(task.changes))
+        text = describe_dead_letters(
+            task.dead_letters,
+            _format_task_ref(task),
+            captures_changes=bool(task.changes),
+            has_targets=bool(task.targets),
+        )
         reasons.append(f"it has {text}")
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),

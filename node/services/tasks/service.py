@@ -30,6 +30,7 @@ from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import StreamLists, TaskStreams
 from node.services.tasks.submit import TaskCreator, TaskSubmits
 from node.services.tasks.takeover import CopyTakeovers
+from node.services.tasks.targets import TaskTargets
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.source_slots import SourceReleases
@@ -91,6 +92,7 @@ class TaskService(Service):
             AssignedTaskCalls(host, replicas, self.submits, self.lists),
             TaskEdits(replicas, self.submits, host.registry, losses),
             TaskStreams(host, replicas, store),
+            TaskTargets(host, replicas, store),
             diffs,
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),

@@ -190,6 +190,7 @@ class SlotInspector:
         if (
             state in ACTIVE_STATES
             or _has_history(registry, reader)
+            or spec.targets
             or not any(_find_folder(registry, sink, spec) for sink in spec.sink)
         ):
             return None
@@ -264,6 +265,8 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
     for sink in reader.effective.spec.sink:
         if registry.locate_output(sink) and _has_history(registry, reader):
             kinds.add("folders with a history of changes")
+        elif registry.locate_output(sink) and reader.effective.spec.targets:
+            kinds.add("the folders of targets")
         elif _find_folder(registry, sink, reader.effective.spec) is not None:
             if reader.get_state()[0] in ACTIVE_STATES and reader.get_last_run_state():
                 kinds.add("folders into which a run is writing now")

@@ -52,8 +52,6 @@ from plugins.concurrency import gather_results
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
 
-JOURNAL_TABLE = "_collect_changes"
-"""Stands for `{stream}` in the path of the journal. No source follows a table with this name."""
 JOURNAL_FOLDER = f"{COMMITS_FOLDER}/@changes"
 MAX_BUSY_TABLES = 8
 """Tables that commit or publish at the same time."""

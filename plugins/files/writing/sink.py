@@ -96,7 +96,7 @@ from plugins.files.writing.guests import (
     read_guest_identity,
     write_guest_identity,
 )
-from plugins.files.writing.history import JOURNAL_TABLE, FileHistory, FolderSink, read_journal
+from plugins.files.writing.history import FileHistory, FolderSink, read_journal
 from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
@@ -105,6 +105,7 @@ from plugins.files.writing.publishing import RunPublisher, build_lost_files_erro
 from plugins.files.writing.scope_list import SCOPES_FOLDER, erase_scope_files, read_scope_files, write_scope_files
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.options.kinds import STORE_ACCESS
+from plugins.tables.names import JOURNAL_TABLE
 from plugins.tables.scopes import is_shared_owner, name_shared_owner
 
 SUFFIXES = {

@@ -28,6 +28,7 @@ IMPOSSIBLE_STATUSES = {
     ("reset_state", 422): "only an edit has rules for streams to compare",
     ("discard_dead_letters", 422): "only an edit has rules for streams to compare",
     ("delete_task", 422): "only an edit has rules for streams to compare",
+    ("erase_target", 412): "it discards dead letters without naming a revision",
     ("plan_edit", 412): "its check of the edit names no revision",
     ("plan_edit", 507): "its check of the edit writes nothing",
 }

@@ -120,6 +120,7 @@ export const renderStatus = (task, mesh) => {
       differs && state('different', 'differs'),
       isLate && state('late'),
       stopped > 0 && state('stopped', `${count(stopped, 'stream')} stopped`),
+      task.targets?.states.failed > 0 && state('failed', `${count(task.targets.states.failed, 'target')} failed`),
       task.run?.anomalies.length > 0 && state('unusual'),
       task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),
       warnings > 0 && state('warning', count(warnings, 'warning'))),
@@ -142,6 +143,7 @@ export const renderFreshness = (task) => {
   return [
     h('div', null, renderCopyAge({ ...task, lag_s: lag })),
     lag !== null && renderNote('replication'),
+    task.targets && task.copied_at && renderNote('oldest target'),
     task.late_s > 0 && h('div.note.error', null, `${duration(task.late_s)} late`),
   ];
 };

@@ -10,6 +10,7 @@ import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { listChangedValues, renderRunCharts, renderRunFacts } from './task-runs.js';
 import { renderStreamTable } from './task-streams.js';
+import { renderTargetsCard } from './task-targets.js';
 
 const MAX_STREAMS = 12;
 const MODES = { full: 'All rows in each run', incremental: 'New and changed rows', range: 'A range of values' };
@@ -26,7 +27,7 @@ export async function renderSummary({ task, nameNode }) {
   ]);
   return [
     renderNotices(task, why, comparison),
-    renderStreamsCard(task, streams, comparison),
+    task.targets ? renderTargetsCard(task) : renderStreamsCard(task, streams, comparison),
     coverage && renderCoverage(task, coverage),
     task.run && renderLatestRun(task),
     runs.length > 1 && card('Runs', renderRunCharts(task, runs)),

@@ -15,6 +15,7 @@ import { hasEnded, saveFile, taskAddress } from './task-parts.js';
 import { renderRuns } from './task-runs.js';
 import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
+import { renderTaskTargets } from './task-targets.js';
 
 const ACTION_HINTS = {
   retry: 'Repeat what has failed',
@@ -35,12 +36,12 @@ export async function task({ ref, part, query, mesh, refresh }) {
   return tabs(renderHead(current, mesh), address, part, listParts(current), context);
 }
 
-function listParts({ dead_letters: letters, sites }) {
+function listParts({ dead_letters: letters, sites, targets }) {
   const common = [['log', 'Log', renderLog], ['definition', 'Definition', renderDefinition]];
   if (sites) return [['', 'Sites', renderTaskSites], ['compare', 'Compare', renderComparison], ...common];
   return [
     ['', 'Summary', renderSummary],
-    ['streams', 'Streams', renderStreams],
+    targets ? ['targets', 'Targets', renderTaskTargets] : ['streams', 'Streams', renderStreams],
     ['runs', 'Runs', renderRuns],
     ['compare', 'Compare', renderComparison],
     ['dead-letters', ['Dead letters', letters > 0 && h('span.tab-count', null, number(letters))], renderTaskLetters],

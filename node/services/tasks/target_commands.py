@@ -1,0 +1,24 @@
+"""Refuses the actions that do not go together with targets."""
+
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import explain_reload
+from node.problems import build_refusal
+from node.services.tasks.control_options import ControlOptions
+
+_REFRESH = "`collect run TASK --target ID --full-refresh`"
+
+
+def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) -> None:
+    """Raise Refused if the action names targets and cannot, or if a task with targets cannot do it."""
+    if spec.targets is None:
+        if options.targets:
+            raise build_refusal(409, "no-targets", "the task has no [targets]; leave out --target")
+    elif options.streams or (options.targets and options.reload):
+        raise build_refusal(
+            409, "targets", f"targets have no --stream, and --reload is for all of them; use {_REFRESH}"
+        )
+    elif action == "state" and options.cursor is not None:
+        raise build_refusal(409, "no-state", f"each target has its own cursor; {_REFRESH} makes one start over")
+    elif action == "retry" and (options.letters or options.codes or options.ids or options.dead_letters):
+        remedy = explain_reload("TASK", has_targets=True)
+        raise build_refusal(409, "targets", f"the dead letters of targets cannot be replayed; {remedy}")

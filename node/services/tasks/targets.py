@@ -1,0 +1,166 @@
+"""Lists the targets of a task, and erases one. Only the sink knows them, so a worker that can reach it does that."""
+
+import uuid
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import msgspec
+from aiohttp import web
+
+from collect_node.schema.losses import Loss
+from collect_node.schema.targets import TargetPage, TargetState
+from collect_node.schema.tasks import DeletionReport
+from gossip.identity import NodeId
+from node.api.context import record_change
+from node.api.request import Confirmed, PageSize, TargetId
+from node.api.route import get, post
+from node.calls import Call, R, handles
+from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.execution.host.job_calls import JobCall
+from node.problems import build_refusal, require_confirmation
+from node.runtime.calls import NoAnswer
+from node.service import ServiceHost
+from node.services.tasks.control import ControlTask
+from node.services.tasks.control_options import ControlOptions
+from node.services.tasks.listing import PageCursor, parse_offset
+from node.services.tasks.read import TaskCall
+from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
+from node.services.tasks.store import TaskStore
+from node.spec.model import RequestBody
+from node.targets.calls import EraseTargetJob, ListTargetsJob
+from sharding.ownership import NO_TOKEN
+from state import merge
+
+TIMEOUTS = {"list-targets": 12.0, "erase-target": 3600.0}
+"""Seconds for each kind of job. A list must come before a client gives up."""
+
+
+class TargetErasureBody(RequestBody):
+    """The id of the `target` to erase. `plan`: only count."""
+
+    target: TargetId
+    plan: bool = False
+
+
+class TargetSink(msgspec.Struct, kw_only=True):
+    """A task with targets, and a `node` that can reach its sink. `letters`: the ids of one target's dead letters."""
+
+    task: str
+    name: str | None
+    tenant: str
+    spec: bytes
+    node: NodeId
+    is_running: bool
+    letters: list[str]
+
+
+class FindTargetSink(TaskCall[TargetSink], name="target-sink"):
+    target: str | None = None
+
+
+class RunTargetJob(Call[JobReport], name="target-job"):
+    """Any node -> a node that can reach the sink: run a job of `node.targets.requests`."""
+
+    job: Job
+
+
+@dataclass(eq=False, repr=False)
+class TaskTargets:
+    tag = "tasks"
+
+    host: ServiceHost
+    replicas: Replicas
+    store: TaskStore
+
+    @get("/v1/tasks/{id}/targets", **READ_TASK)
+    async def list_targets(
+        self, task: PathTask, *, search: Annotated[str, msgspec.Meta(max_length=255)] = "",
+        state: TargetState | None = None, sort: Literal["state", "id"] = "state", limit: PageSize = 100,
+        cursor: PageCursor = None,
+    ) -> TargetPage:  # fmt: skip
+        """List the targets of a task with their last success, cursors, rows and error. It reads the task's sink.
+
+        Args:
+            search: A part of the id.
+            state: Only targets in this state.
+            sort: state: problems first; id: an order that stays the same during a run.
+
+        """
+        call = ListTargetsJob(search=search, state=state, sort=sort, start=parse_offset(cursor or "0"), limit=limit)
+        sink = await self.replicas.read_about(task, FindTargetSink, home_only=True)
+        return await self._ask_sink(sink, "list-targets", call)
+
+    @post("/v1/tasks/{id}/targets/erase", role="admin", scope="tenant", problems=(404, 409, 503, 507), destroys=True)
+    async def erase_target(
+        self, request: web.Request, task: PathTask, body: TargetErasureBody, *, confirmed: Confirmed = False
+    ) -> DeletionReport:
+        """Delete the rows, the cursors and the dead letters of one target. The answer comes when that is done."""
+        task_id = await self.replicas.find_task_id(task)
+        erased = await self._ask_sink(
+            await self.replicas.read(task_id.slot, FindTargetSink(str(task_id)), home_only=True),
+            "erase-target",
+            EraseTargetJob(body.target, plan=True),
+        )
+        sink = await self.replicas.read(task_id.slot, FindTargetSink(str(task_id), body.target), home_only=True)
+        if not body.plan:
+            if sink.is_running and erased.is_listed:
+                remedy = "wait until the run has ended, or pause the task"
+                raise build_refusal(
+                    409, "running", f"the task is running, and {body.target!r} is in its list; {remedy}"
+                )
+            loss = Loss(
+                effect=f"the target {body.target!r} of {sink.name or sink.task} would be erased for good",
+                tables=tuple(erased.rows),
+                rows=sum(erased.rows.values()),
+                alternative="it is still in the list, so the next run loads it again" if erased.is_listed else None,
+            )
+            require_confirmation([loss], confirmed=confirmed)
+            if sink.letters:
+                discard = ControlOptions(ids=sink.letters, confirmed=True)
+                await self.replicas.write(task_id.slot, ControlTask(sink.task, "discard", discard, uuid.uuid4().hex))
+            erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=False))
+        rows = sum(erased.rows.values())
+        record_change(request, None, {"target": body.target, "plan": body.plan, "records": rows})
+        return DeletionReport(
+            task=sink.task,
+            name=sink.name,
+            tenant=sink.tenant,
+            records=rows,
+            dead_letters=len(sink.letters),
+            plan=body.plan,
+        )
+
+    async def _ask_sink(self, sink: TargetSink, kind: str, call: JobCall[R]) -> R:
+        job = Job(key=JobKey(sink.task, uuid.uuid4().hex, kind), tenant=sink.tenant, spec=sink.spec, token=NO_TOKEN)
+        try:
+            report = await self.host.rpc.call_node(
+                sink.node, RunTargetJob(call.to_job(job)), timeout=TIMEOUTS[kind] + 2
+            )
+        except NoAnswer as error:
+            raise build_refusal(503, "no-node", f"the sink, which has the targets, was not reached: {error}") from None
+        if report.state != "done":
+            raise build_refusal(409, "sink", report.error or "the request was interrupted; repeat it")
+        return call.read_result(report)
+
+    @handles
+    async def _run_job(self, call: RunTargetJob) -> JobReport:
+        return await self.host.run_in_worker(call.job, TIMEOUTS[call.job.key.kind])
+
+    @handles
+    async def _find_sink(self, call: FindTargetSink) -> TargetSink:
+        reader = self.store.open_task(call.id)
+        if reader.effective.spec.targets is None:
+            raise build_refusal(409, "no-targets", "the task has no [targets]")
+        core = self.host.core
+        if not (nodes := core.steward.leasing.list_sink_nodes(reader.live_task.needs)[0]):
+            raise build_refusal(409, "no-node", "no node can reach the sink of the task; `collect why TASK` says why")
+        state, _, reason_code = reader.get_state()
+        return TargetSink(
+            task=call.id,
+            name=reader.group.name,
+            tenant=reader.group.tenant,
+            spec=reader.effective.raw,
+            node=core.me if core.me in nodes else nodes[0],
+            is_running=state in ("running", "pending") or reason_code == "stopping",
+            letters=[letter.id for _, letter in merge.list_dead_letters(reader.facts) if letter.shard == call.target],
+        )

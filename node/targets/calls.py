@@ -1,0 +1,30 @@
+"""The arguments and the results of the jobs in `requests`."""
+
+import msgspec
+
+from collect_node.schema.targets import TargetPage
+from node.execution.host.job_calls import JobCall
+
+
+class ListTargetsJob(JobCall[TargetPage], kw_only=True):
+    """The kind "list-targets": a page of the targets that are in this `state`, and whose id contains `search`."""
+
+    search: str
+    state: str | None
+    sort: str
+    start: int
+    limit: int
+
+
+class ErasedTarget(msgspec.Struct):
+    """The result of erasing a target. `rows`: by table or folder. `is_listed`: the next run collects it again."""
+
+    rows: dict[str, int]
+    is_listed: bool
+
+
+class EraseTargetJob(JobCall[ErasedTarget]):
+    """The kind "erase-target". `plan`: only count."""
+
+    target: str
+    plan: bool

@@ -1,0 +1,83 @@
+"""The jobs that list the targets in a sink, and erase one. They belong to no run."""
+
+from collections import Counter
+from collections.abc import Iterable
+
+import msgspec
+
+from collect_node.plugin import Permanent
+from collect_node.schema.spec import PluginTable
+from collect_node.schema.targets import TargetItem, TargetPage, TargetState, rank_target
+from node.core.task_view import format_timestamp
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.spec.masks import conceal_cursor
+from node.spec.streams import add_subfolder, fill_stream_name
+from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
+from node.targets.model import ListedTarget, TargetStatus
+from node.targets.scope import enter_scope
+from node.targets.store import TargetStore, open_scopes
+from plugins.tables.names import JOURNAL_TABLE
+
+MAX_PAGE_BYTES = 700 << 10
+"""A page travels in one message, and the cursor of a Python function may have 64 KiB."""
+
+
+async def list_targets(plugins: JobPlugins) -> TargetPage:
+    call = ListTargetsJob.from_job(plugins.facts.job)
+    targets = [
+        _describe_target(plugins.facts, listed, status)
+        for listed, status in await TargetStore(plugins).read_targets()
+        if call.search.lower() in listed.target.id.lower()
+    ]
+    wanted = [target for target in targets if call.state in (None, target.state)]
+    wanted.sort(key=rank_target if call.sort == "state" else lambda target: target.id)
+    items = wanted[call.start : call.start + call.limit]
+    while len(items) > 1 and len(msgspec.json.encode(items)) > MAX_PAGE_BYTES:
+        items = items[: len(items) // 2]
+    end = call.start + len(items)
+    states = Counter[str](target.state for target in targets)
+    return TargetPage(items=items, next=str(end) if len(wanted) > end else None, states=dict(states))
+
+
+def _describe_target(facts: JobFacts, listed: ListedTarget, status: TargetStatus) -> TargetItem:
+    outcome: TargetState = "succeeded" if status.success_ms else "pending"
+    if status.error:
+        outcome = "failed"
+    return TargetItem(
+        id=listed.target.id,
+        state="missing" if listed.is_missing else outcome,
+        last_success=format_timestamp(status.success_ms) if status.success_ms else None,
+        cursors={table: conceal_cursor(facts.task_spec, table, value) for table, value in status.cursors.items()},
+        rows=status.rows,
+        error=status.error or None,
+        fault=status.fault,
+    )
+
+
+async def erase_target(plugins: JobPlugins) -> ErasedTarget:
+    """Erase the rows and the state of a target. Its entry goes last, so that an erasure that fails can be repeated."""
+    call = EraseTargetJob.from_job(plugins.facts.job)
+    store = TargetStore(plugins)
+    stored = await store.read_targets()
+    listed = next((listed for listed, _ in stored if listed.target.id == call.target), None)
+    if listed is None:
+        raise Permanent(f"it has no target {call.target!r}; `collect show TASK --targets` lists them", code="target")
+    scoped = enter_scope(plugins, call.target)
+    rows: dict[str, int] = {}
+    for table in _list_sink_tables(plugins.facts, (status for _, status in stored)):
+        async with open_scopes(scoped, table) as sink:
+            rows |= await sink.erase_scope(scoped.facts.job.key.task, plan=call.plan)
+    if not call.plan:
+        await store.remove_target(call.target)
+    return ErasedTarget(rows, is_listed=not listed.is_missing)
+
+
+def _list_sink_tables(facts: JobFacts, statuses: Iterable[TargetStatus]) -> list[PluginTable]:
+    """List the options of the sinks that may hold rows. A database knows its tables, but each folder is a sink."""
+    table = facts.task_spec.sink[0]
+    if facts.registry.locate_output(table) is None:
+        return [table]
+    labels = {label or name for status in statuses for name, label in status.tables.items()} - {""}
+    nested = add_subfolder(table, facts.registry)
+    return [facts.spec.sink[0], *(fill_stream_name(nested, label) for label in (*sorted(labels), JOURNAL_TABLE))]
