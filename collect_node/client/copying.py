@@ -49,6 +49,7 @@ def copy(
     replace_by: str | None = None,
     key: str | Iterable[str] = (),
     transform: Transforms = (),
+    targets: Address | Iterable[Mapping[str, Any]] | None = None,
     limit: int | None = None,
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
     source_format: SourceFormat | None = None,
@@ -96,6 +97,8 @@ def copy(
         transform: A function that gets each row as a dict, and returns a dict, several, or None to drop the row. If its
             parameter is annotated with `pyarrow.Table`, it gets and returns batches. It runs in a thread of this
             process. A list of functions is applied in order.
+        targets: Copy once for each row of this list, which fills in `{target.FIELD}` in the source. It is an address
+            like `source`, or a few hundred dicts, each with an `id`.
         limit: Copy at most this many rows of each table, as a sample.
         format: The format of the files in a sink that is a folder.
         source_format: The format of the source, if its name does not tell.
@@ -126,6 +129,10 @@ def copy(
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
         "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by,
     }  # fmt: skip
+    if isinstance(targets, str | os.PathLike):
+        options["targets"] = _format_address(targets)
+    elif targets is not None:
+        options["set"] = _format_settings({"targets.values": [*map(dict, targets)], **(set or {})})
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:
         options |= _build_row_options(stack, where=where, compute=compute, transform=transform, limit=limit)

@@ -17,7 +17,8 @@ def find_host(table: Mapping[str, Any]) -> str | None:
     if url.startswith("s3:") and not table.get("s3", {}).get("endpoint"):
         return "*.amazonaws.com"
     with contextlib.suppress(ValueError):  # a template, or several hosts
-        return urlsplit(locate_server(url, table) if get_store_option(url) else url).hostname
+        host = urlsplit(locate_server(url, table) if get_store_option(url) else url).hostname
+        return None if "{" in str(host) else host
     return None
 
 

@@ -105,7 +105,7 @@ def _read_node_connection(name: str, tenant: str) -> "Connection | None":
     from node.security.data_keys import load_secrets_cipher
 
     connections: dict[Path, Connection] = {}
-    for folder in (None, *(link.resolve().parent for link in sorted(get_token_folder().glob("*.token")))):
+    for folder in (None, *_list_node_folders()):
         with contextlib.suppress(CommandError, Retryable):
             config = load_node_config(None, folder)
             if os.access(secrets := config.node.data_dir / "secrets", os.R_OK):
@@ -141,6 +141,17 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
     return check_local_connection(name, ConnectionSpec(url=info.url, options=options), tenant)
 
 
+def _list_local_names(tenant: str) -> list[str]:
+    """Name the connections in the user's file, and those of the nodes on this host."""
+    folders = [load_node_config(None).node.data_dir, *_list_node_folders()]
+    stored = [file.name.rpartition("@") for folder in folders for file in folder.glob("secrets/*@*")]
+    return [*read_local_connections(), *(name for name, _, owner in stored if owner == tenant)]
+
+
+def _list_node_folders() -> list[Path]:
+    return [link.resolve().parent for link in sorted(get_token_folder().glob("*.token"))]
+
+
 def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]:
     """Find the connections that a task file names. Returns the environment that gives them to a node or to `Secrets`.
 
@@ -148,13 +159,17 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
     run, if that is not its own.
     """
     from node.execution.host.secrets import build_connection_variable
+    from node.spec.target_templates import MARK, match_names
+    from node.spec.targets import get_list_source
 
     sink = task.get("sink")
     sinks = task.get("sinks")
-    tables = [task.get("source"), *(sink if isinstance(sink, list) else [sink])]
+    tables = [task.get("source"), get_list_source(task), *(sink if isinstance(sink, list) else [sink])]
     tables += sinks.values() if isinstance(sinks, dict) else ()
     names = {name for table in tables if isinstance(table, dict) and isinstance(name := table.get("connection"), str)}
     owner = str(task.get("tenant", "default"))
+    for template in [name for name in names if MARK in name]:
+        names = names - {template} | {*match_names(template, _list_local_names(owner))}
     variables = dict[str, str]()
     for name in sorted(names):
         if (connection := find_connection(name, owner)) is not None:

@@ -27,6 +27,7 @@ from node.cli.failures import UsageError
 from node.cli.output import print_warning
 from node.cli.text_files import read_text_file
 from node.spec.addresses import DATABASE_FILES, find_system, uses_sqlalchemy
+from node.spec.target_templates import MARK
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
 
@@ -40,7 +41,8 @@ _URL = re.compile(
     r"(?P<path>[^?]*)(?:\?(?P<query>.*))?",
     re.IGNORECASE | re.DOTALL,
 )
-_SERVER = re.compile(r"(?P<host>\[[^\]]*\]|[^:]*)(?::(?P<port>[0-9]*))?")
+_SERVER = re.compile(r"(?P<host>\[[^\]]*\]|[^:]*)(?::(?P<port>[0-9]*|[0-9]*\{target\.[^{}]+\}))?")
+_ENCODED_PLACEHOLDER = re.compile(r"%7Btarget\..+?%7D")
 _DRIVER_SCHEME = re.compile(r"^(?:jdbc:)?(postgresql|postgres|mysql|mariadb)(?:\+\w+)?://")
 _MISTYPED_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)(?::|;?//)")
 _URL_WITHOUT_SCHEME = re.compile(r"[^/:]+:[^/]*@|([^/]+@)?[\w.-]+:[0-9]{4,5}(/|$)")
@@ -72,7 +74,8 @@ class _Url(msgspec.Struct, kw_only=True):
         user = f"{quote(self.user, safe='')}@" if self.user else ""
         host = f"[{self.host}]" if ":" in self.host and "," not in self.host else self.host
         query = f"?{urlencode(self.query, safe='/:,', quote_via=quote)}" if self.query else ""
-        return f"{self.scheme}://{user}{host}{self.port and ':'}{self.port}{self.path}{query}"
+        text = f"{self.scheme}://{user}{host}{self.port and ':'}{self.port}{self.path}{query}"
+        return _ENCODED_PLACEHOLDER.sub(lambda match: unquote(match[0]), text)
 
     def get_parameter(self, *names: str) -> str:
         return next((value for name, value in reversed(self.query) if name.lower() in names), "")
@@ -127,7 +130,7 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
 def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System) -> ConnectionSpec:
     url = _split_url(match)
     parameter = url.pop_parameter("password")
-    url.password = spec.password or url.password or parameter or None
+    url.password = stated = spec.password or url.password or parameter or None
     if not system.password_variable:
         return replace(spec, url=str(url), password=url.password)
     if url.get_parameter("sslrootcert") != "system":
@@ -141,6 +144,8 @@ def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System)
         url.user, url.password = _read_netrc(url.host, url.user)
     elif url.user or url.password or not url.scheme.startswith("mongodb"):  # MongoDB has no password without a user
         url.password = password
+    if MARK in url.host:  # a list of targets chooses it, and the caller's defaults are not meant for any host
+        url.password = stated
     return replace(spec, url=str(url), password=url.password, tls=_read_tls_files(url.files, spec.tls))
 
 
@@ -168,6 +173,11 @@ def name_password_sources(url: str) -> str:
 
 def describe_password_sources(url: str) -> str:
     """Say where a command looks for the password of this URL, as the remedy for a refused login. May be empty."""
+    if (match := _URL.fullmatch(url)) and MARK in match["server"].partition(":")[0]:
+        return (
+            "a host from the list gets only a password that is tied to it: by its line in ~/.pgpass, or by "
+            "--set source.password.secret=DB with the variables COLLECT_SECRET_DB and COLLECT_SECRET_DB__HOSTS"
+        )
     sources = name_password_sources(url)
     return f"the password is taken from the URL, {sources}, or a prompt on a terminal" if sources else ""
 
@@ -205,7 +215,7 @@ def _split_url(match: re.Match[str]) -> _Url:
 
 
 def _is_port(text: str) -> bool:
-    return 0 < int(text[:6]) < 1 << 16
+    return MARK in text or 0 < int(text[:6]) < 1 << 16
 
 
 def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
@@ -300,18 +310,25 @@ def _parse_mysql_value(text: str) -> str:
 
 
 def _read_pgpass(hosts: list[str], port: str, database: str, user: str) -> str | None:
-    """Return the password of the first matching line. asyncpg's reader is not used, because it keeps the escapes."""
-    path = os.environ.get("PGPASSFILE") or "~/.pgpass"
-    for line in _read_optional_file(path, must_be_private=True).split("\n"):
-        if line.startswith("#") or (match := _PGPASS_LINE.match(line)) is None:
-            continue
-        *values, password = (re.sub(r"\\(.)", r"\1", field) for field in match.groups())
-        wanted = hosts, [port], [database], [user]
-        if all(
-            field == "*" or value in names for field, value, names in zip(match.groups(), values, wanted, strict=False)
-        ):
+    """Return the password of the first matching line."""
+    wanted = hosts, [port], [database], [user]
+    for *values, password in read_pgpass_entries():
+        if all(value is None or value in names for value, names in zip(values, wanted, strict=True)):
             return password or None
     return None
+
+
+def read_pgpass_entries() -> list[list[str | None]]:
+    """Return host, port, database, user and password of each line; None for `*`. asyncpg's reader keeps the escapes."""
+    lines = _read_optional_file(os.environ.get("PGPASSFILE") or "~/.pgpass", must_be_private=True).split("\n")
+    return [
+        [
+            None if field == "*" and index < 4 else re.sub(r"\\(.)", r"\1", field)
+            for index, field in enumerate(match.groups())
+        ]
+        for line in lines
+        if not line.startswith("#") and (match := _PGPASS_LINE.match(line))
+    ]
 
 
 def _read_optional_file(path: str, *, must_be_private: bool = False) -> str:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Source
 from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.remedies import SetOption
 from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
 from node.spec import streams
 from node.spec.effective import has_placed_sides
@@ -16,6 +17,7 @@ from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
+from node.systems import find_table_option
 from plugins.tables.names import ALL_SCHEMAS
 from plugins.traits import get_traits
 
@@ -100,7 +102,8 @@ def _check_list_source(reader: TaskSpec, plugins: PluginChecker, problems: SpecP
         remedy = "take the list from a file, a table, a query or an API"
         problems.add(f"{_LIST}/plugin", "cannot be read in full for each run", value=table["plugin"], remedy=remedy)
     elif streams.has_several_streams(reader, plugin):
-        problems.add(_LIST, "has several tables", remedy="name the table or the collection, or give a query")
+        choice = SetOption(f"targets.source.{find_table_option(table['plugin']) or 'sheet'}", "NAME")
+        problems.add(_LIST, "has several tables", remedy=f"to choose one, {choice}")
 
 
 def _is_endless(table: PluginTable) -> bool:

@@ -5,6 +5,7 @@ anything else. Each option has a rule for that, and an option without a rule tak
 ordinary source, in which nothing expands a value again.
 """
 
+import contextlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
@@ -68,6 +69,14 @@ def list_used_fields(source: PluginTable) -> list[str]:
 def match_names(template: str, names: Iterable[str]) -> Iterator[str]:
     """Yield the names that a list could choose with this template."""
     return (name for name in names if fnmatchcase(name, PLACEHOLDER.sub("?*", template)))
+
+
+def has_variable_host(source: object) -> bool:
+    """Check whether a list chooses a host of this source, which need not be valid."""
+    renderer = SourceRenderer(None)
+    with contextlib.suppress(TemplateError):
+        renderer.render_source(source if isinstance(source, dict) else {})
+    return renderer.has_variable_host
 
 
 def build_sample_source(source: PluginTable) -> PluginTable:

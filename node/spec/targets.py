@@ -1,10 +1,13 @@
 """Turns the rows of a list into targets, and a task with `[targets]` into the ordinary task of one target."""
 
+import hashlib
+import itertools
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 from msgspec.structs import replace
@@ -117,6 +120,13 @@ def _read_field(row: Mapping[str, Any], name: str) -> Scalar:
     return value
 
 
+def get_list_source(task: Mapping[str, Any]) -> PluginTable:
+    """Return the source of the list in a task file that has not been checked; empty if it has none."""
+    section = task.get("targets")
+    source = section.get("source") if isinstance(section, dict) else None
+    return source if isinstance(source, dict) else {}
+
+
 def build_list_spec(spec: TaskSpec) -> TaskSpec:
     """Return a task that reads the list, with the rights of this one. It has no sink."""
     assert spec.targets is not None
@@ -171,6 +181,20 @@ def has_variable_connection(source: PluginTable) -> bool:
 def _require_own_host(source: PluginTable, plugin: type[Source]) -> None:
     if foreign := find_foreign_recipient(source, plugin, decode_options(plugin.Options, extract_options(source))):
         raise TemplateError((), f"names the host {foreign}, which is not that of its connection")
+
+
+def name_login_secret(login: Sequence[str | None]) -> str:
+    """Name the secret in which `collect copy` keeps the password for a host, port, database and user. None: any."""
+    return f"PGPASS_{hashlib.blake2b(msgspec.json.encode(login), digest_size=16).hexdigest().upper()}"
+
+
+def list_login_secrets(source: PluginTable) -> list[str]:
+    """Name the secrets that may have the password of a rendered source, the most specific first. None is for any host."""
+    url = urlsplit(source.get("url", ""))
+    if not url.scheme.startswith("postgres") or "," in url.netloc or source.keys() & {"password", "connection"}:
+        return []
+    parts = str(url.port or 5432), unquote(url.path[1:]), unquote(url.username or "")
+    return [*map(name_login_secret, itertools.product([url.hostname or ""], *((part, None) for part in parts)))]
 
 
 def explain_loose_secret(name: str, hosts: Sequence[str] | None, *, is_variable: bool) -> str:

@@ -78,6 +78,11 @@ _BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
         ("ff00::/8", "multicast"),
     )
 )
+METADATA_NETWORKS = (
+    *(str(network) for network, reason in _BLOCKED_NETWORKS if reason == METADATA_ADDRESS),
+    "::ffff:0:0/96",
+)
+"""Where clouds serve credentials, and the IPv6 form of these addresses."""
 _CERTIFICATE = re.compile(r"certificate verify failed: ([^(]+)|InvalidCertificate\(\s*(\w+)")
 """Finds the reason in certificate errors from Python and from Rust."""
 _CLIENT_CERTIFICATE = re.compile(

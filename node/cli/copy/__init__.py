@@ -19,6 +19,7 @@ caller        the copies whose source or sink is the Python program that has sta
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure
 change_events chooses between the plain source of a queue and the one that mirrors change events
 functions     the Python functions of a copy
+target_lists  `--targets`: the passwords and networks for the hosts of a list
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command
 notes         what a copy lacks besides rows, if that is new

@@ -31,6 +31,8 @@ from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.streams import is_stream_pattern, name_stream_folder
+from node.spec.target_templates import MARK, PLACEHOLDER
+from node.spec.targets import get_list_source
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
@@ -73,6 +75,7 @@ class CopyArguments:
     keep_slot: bool = False
     functions: tuple[str, ...] = ()
     limit: int | None = None
+    targets: str = ""
 
     @property
     def channel(self) -> int | None:
@@ -207,6 +210,7 @@ def build_task(
     stem = _name_source(connections["source"].url)
     name = to_task_name(stem)
     task: Table = {"name": name, "source": source, "sink": sink}
+    named += _add_targets(task, arguments.targets)
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
         _choose_offset_mode(task, arguments, address=connections["sink"].url)
@@ -257,7 +261,24 @@ def build_task(
     apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
         extract_secrets(draft, role, task[role], registry, prefix=f"{task['name']!s:.20}")
+    extract_secrets(draft, "source", get_list_source(task), registry, prefix=f"{task['name']!s:.20}_targets")
     return draft
+
+
+def _add_targets(task: Table, address: str) -> list[Connection]:
+    """Apply `--targets`. Returns the connection of the list, if it has one."""
+    if not address:
+        return []
+    if address == addresses.STANDARD_STREAM or Path(address).is_fifo():
+        raise UsageError("--targets: a pipe cannot be read again; write the list into a file")
+    listing = CopyArguments(source=address, sink="")
+    spec = resolve_address("--targets", listing.source)
+    try:
+        table = _build_endpoint("source", spec, listing.source_format)
+    except UsageError as error:
+        raise UsageError(f"--targets: {error}") from None
+    task["targets"] = {"source": table | ({"sheet": ""} if get_traits(table).has_sheets else {})}
+    return [*filter(None, [_name_connection("targets", table, address, spec)])]
 
 
 def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
@@ -400,6 +421,8 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
         return {"plugin": CALLER}
     if role == "source" and not file_format and is_function_address(connection.url):
         return {"plugin": "python", "function": connection.url}
+    if role == "source" and _is_listed_url(connection.url) and not file_format:
+        return {"plugin": "http", "url": connection.url}
     build = addresses.build_source if role == "source" else addresses.build_sink
     engine = "" if file_format else detect_database_format(connection.url)
     try:
@@ -423,6 +446,11 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     return table
 
 
+def _is_listed_url(address: str) -> bool:
+    """Tell `{target.url}/items` from the path `{target.folder}/items.csv`."""
+    return address.startswith(MARK) and not addresses.split_suffix(PLACEHOLDER.sub("_", address.partition("?")[0]))[0]
+
+
 def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec) -> Connection | None:
     """Let the table use a connection if its address names one. TLS files and a tunnel need one too."""
     name, _, path = address.partition(":")
@@ -432,6 +460,11 @@ def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec
     )
     if not (is_named or spec.tls or spec.ssh):
         return None
+    if MARK in spec.url and not is_named:
+        raise UsageError(
+            "source: TLS files belong to one server; add a connection for each target, and name them in a task file, "
+            'as connection = "shop-{target.id}"'
+        )
     base = spec.url.removesuffix(path.removeprefix("/")) if is_named else spec.url
     connection = check_local_connection(name if is_named else role, replace(spec, url=base))
     for option in (*spec.options, "password"):
@@ -449,6 +482,9 @@ def _name_source(address: str) -> str:
         return "data"
     if is_function_address(address):
         return re.split(r"[./]", address.rpartition(":")[0].removesuffix(".py"))[-1] or "data"
+    if MARK in address:  # the last part that all targets have in common
+        parts = re.sub(r"^.*://[^/]*|\?.*", "", address).split("/")
+        return _name_source(next((part for part in reversed(parts) if part.strip(".") and MARK not in part), "data"))
     if address.endswith(f"/{MANIFEST_FILE}") and not is_pattern(address):
         folder = Path(os.path.abspath(address)).parent  # noqa: PTH100 -- links keep their names
         return decode_folder_name(folder.name) or "data"
@@ -498,7 +534,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
 def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:
     """Return the option `schema` of the source, and the names that the tables of `--table` have with it."""
     tables = arguments.tables
-    if arguments.schema not in ("", ALL_SCHEMAS):
+    if arguments.schema not in ("", ALL_SCHEMAS) or MARK in "".join(tables):
         return arguments.schema, tables
     schemas = {name.partition(".")[0] if "." in name else "" for name in tables}
     if has_schemas(source):
@@ -542,6 +578,8 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
             f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {STREAM_PLACEHOLDER}?"
         )
     name = arguments.sink_table or table
+    if MARK in name:
+        raise UsageError("all targets go into one table; give it a fixed name with --sink-table")
     is_several = table == STREAM_PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     is_lake = get_traits(sink).is_lake and bool(is_several or arguments.sink_table or address[-1] == "/")

@@ -42,6 +42,9 @@ def copy_data(
     transform: Annotated[
         RepeatedOption, Parameter(help="A Python function that changes each row, as file.py:name or module:name.")
     ] = (),
+    targets: Annotated[
+        Text, Parameter(help="A list, such as customers.csv. Copy once for each row, which fills in {target.FIELD}.")
+    ] = "",
     limit: Annotated[int | None, Parameter(help="Copy at most this many rows of each table, as a sample.")] = None,
     sink_format: Annotated[Text, Parameter(name="--format", help="For a folder or -: parquet, csv or jsonl.")] = "",
     source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite or duckdb.")] = "",
@@ -73,6 +76,7 @@ def copy_data(
         collect copy orders.csv shop.db --compute "total = price * qty"
         collect copy postgresql://me@localhost/shop lake/
         collect copy mysql://me@db/shop postgresql://me@dwh/reports --table orders --incremental updated_at
+        collect copy 'postgresql://me@db/{target.db}' all.db --table orders --targets customers.csv
         collect copy https://api.example.org/items - | jq .
         collect copy task.toml
     """
@@ -90,7 +94,7 @@ def copy_data(
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
-        follow=follow, keep_slot=keep_slot, where=where, compute=compute,
+        follow=follow, keep_slot=keep_slot, where=where, compute=compute, targets=targets,
         functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by,
     )  # fmt: skip
     if save is not None:

@@ -26,6 +26,7 @@ from node.cli.copy.functions import allow_functions, list_digests, locate_source
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
+from node.cli.copy.target_lists import confine_network, export_logins, require_shared_sink
 from node.cli.failures import CommandError, UsageError
 from node.cli.inputs import load_node_config
 from node.cli.local_connections import export_connections
@@ -41,6 +42,8 @@ from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.streams import name_stream_folder
+from node.spec.target_templates import MARK
+from node.spec.targets import get_list_source
 from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
 from plugins.caller import CALLER
@@ -51,7 +54,7 @@ from plugins.registry import Registry
 from plugins.tables.names import ALL_SCHEMAS
 from plugins.traits import get_traits
 
-OPERATIONAL_KEYS = ("steps", "limits", "retry")
+OPERATIONAL_KEYS = ("steps", "limits", "retry", "targets")
 """The keys of a task that a later call may change without becoming another copy."""
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
@@ -156,9 +159,16 @@ def prepare_jobs(
     _export_secrets(draft)
     source = table.get("source")
     sinks = list_sinks(table)
-    for section in (source, *sinks):
+    listing = get_list_source(table)
+    if "targets" in table and isinstance(source, dict):
+        export_logins(source)
+        for sink in sinks:
+            require_shared_sink(sink)
+    for section in (source, listing, *sinks):
         if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
-            is_moved = section is not source and "steps" not in table  # a step needs the file in its place
+            is_moved = (
+                section is not source and section is not listing and "steps" not in table
+            )  # a step needs the file in its place
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
     for sink in sinks:
         files.check_names(sink.get("path"))
@@ -267,6 +277,7 @@ def _build_config(draft: DraftTask) -> Config:
         ca_file=config.network.ca_file,
         max_download=1 << 60,
     )
+    network = confine_network(network, draft.table, config.network.deny)
     roots = {name: RootConfig(path=root.path) for name, root in config.roots.items() if draft.file}
     roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=FILE_SYSTEM_ROOT)}
     plain = load_config(None, {}, {"mesh.mdns": "false"}, cwd=FOLDER_WITHOUT_FILES)
@@ -287,6 +298,8 @@ def _export_secrets(draft: DraftTask) -> None:
     for connection in draft.named:
         os.environ.update(build_connection_variable(connection))
     for name in find_secret_names([draft.table]):
+        if MARK in name:  # a list can choose only among the variables with the prefix of secrets
+            continue
         variable = VARIABLE_PREFIX + name
         if not (value := draft.secrets.get(name) or os.environ.get(variable) or os.environ.get(name)):
             raise UsageError(f"the task needs the secret {name}; set the environment variable {variable} or {name}")
@@ -359,6 +372,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
         secrets=find_secret_names([table]),
         connections=Secrets(None).list_connections(),
         nodes=frozenset(),
+        bindings=[*Secrets(None).list_host_bindings().items()] if "targets" in table else (),
         programs=list_programs(config).list_offers(),
     )
     try:

@@ -10,6 +10,7 @@ from node.cli.copy.job import list_sinks
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.passwords import MAX_PROMPTS, complete_connection, describe_password_sources, prompt_password
 from node.core.scheduling.eligibility import find_secret_names
+from node.spec.targets import get_list_source
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 
@@ -24,7 +25,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
     """
     completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file)
     endpoints = [("source", completed.table.get("source")), *(("sink", sink) for sink in list_sinks(completed.table))]
-    for role, table in endpoints:
+    for role, table in [*endpoints, ("source", get_list_source(completed.table))]:
         if not isinstance(table, dict) or table.keys() & _LOGIN_KEYS or find_secret_names([table]):
             continue
         address = str(table.get("url") or table.get("path"))

@@ -14,6 +14,8 @@ _ARGUMENTS = {
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",
     "/mode": "--incremental", "/incremental": "--incremental", "/incremental/field": "--incremental",
     "/source/temporary_slot": "--follow", "/sink/mode": "--write-mode", "/sink/replace_by": "--replace-by",
+    "/targets/source/url": "--targets", "/targets/source/path": "--targets", "/targets/source": "--targets",
+    "/source": "source", "/limit": "--limit",
 }  # fmt: skip
 COMMAND_WORDING = {
     "rerun": "repeat the command with{option}",
@@ -28,6 +30,7 @@ COMMAND_WORDING = {
     "reset-state": "--full-refresh",
     "own-table": "run once with --full-refresh, which also deletes the rows of other jobs",
     "new-secret": "put it into the environment variable NAME",
+    "bind-secret": "name them in the environment variable COLLECT_SECRET_{name}__HOSTS, such as *.example.org",
     "step": "{side}",
     "node": "this host",
     "node-only": "",

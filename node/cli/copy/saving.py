@@ -10,7 +10,7 @@ from pathlib import Path
 
 from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
-from node.cli.copy.arguments import DraftTask, to_task_name
+from node.cli.copy.arguments import DraftTask, Table, to_task_name
 from node.cli.copy.job import CopyJob
 from node.cli.failures import UsageError
 from node.cli.hosts import find_host, list_private_addresses
@@ -21,6 +21,8 @@ from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_cursor, list_mask_secrets
 from node.spec.streams import list_all_transforms
+from node.spec.target_templates import MARK
+from node.spec.targets import get_list_source
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
 from plugins.traits import get_traits
@@ -31,11 +33,14 @@ CONNECTION_HINT = (
 )
 
 
+def _list_endpoints(draft: DraftTask) -> dict[str, Table]:
+    return {"source": draft.table["source"], "sink": draft.table["sink"], "targets": get_list_source(draft.table)}
+
+
 def relate_paths(draft: DraftTask) -> dict[str, Path]:
     """Make the paths relative to the current folder, or else to a root of their own. Returns those roots."""
     roots = {}
-    for role in ("source", "sink"):
-        table = draft.table[role]
+    for role, table in _list_endpoints(draft).items():
         if "://" in table.get("path", "://"):
             continue
         if role == "sink" and get_traits(table).is_file and addresses.split_suffix(table["path"])[1]:
@@ -46,7 +51,7 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
             roots["default"] = Path.cwd()
             table["path"] = f"default:{relative}" if ":" in relative else relative
         else:
-            roots[role] = Path(to_native_path("/" + get_fixed_prefix(to_portable_path(str(path)))))
+            roots[role] = Path(to_native_path("/" + get_fixed_prefix(to_portable_path(str(path)).replace(MARK, "*"))))
             table["path"] = f"{role}:{path.relative_to(roots[role]).as_posix()}"
     return roots
 
@@ -65,12 +70,12 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
         declaration = f'declare [roots.{root}] path = "{folder.as_posix()}" in node.toml'
         steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
     credentials = []
-    for role in ("source", "sink"):
-        table = draft.table[role]
+    for role, table in _list_endpoints(draft).items():
         if connection := table.get("connection"):
             if connection in read_local_connections():  # any other connection has come from the mesh
                 steps.append(f"Unless the mesh has it, add the connection: collect connections add {connection}")
-            draft.table[role] = unbind_table(table)
+            parent, key = (draft.table[role], "source") if role == "targets" else (draft.table, role)
+            parent[key] = unbind_table(table)
             continue
         host = find_host(table)
         if private := list_private_addresses(host):

@@ -38,6 +38,7 @@ def try_task(
     *,
     records: Annotated[int, Parameter(help="How many records to show.")] = 5,
     stream: Annotated[str, Parameter(help="The stream whose records to show. By default the first that has any.")] = "",
+    target: Annotated[str, Parameter(help="With [targets]: the id of the one to read. By default the first.")] = "",
     config: Annotated[Path | None, Parameter(help="node.toml with the roots and networks to use.")] = None,
     output: Output = "table",
 ) -> int:
@@ -53,20 +54,26 @@ def try_task(
 
         collect try weather.toml
     """
+    from node.spec.effective import list_sources
     from node.spec.sinks import describe_destinations
     from plugins.registry import Registry
 
     (label, spec), *more = read_specs(file)
     if more:
         raise UsageError(f"{file} holds {1 + len(more)} tasks; try one at a time")
+    if target and "targets" not in spec:
+        raise UsageError(f"--target: {label} has no [targets]; leave it out")
     settings = load_node_config(config)
     connections = export_connections(spec)
     tasks = check_local_task(label, spec, settings, connections)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
         print_warning(f"{label}: {hint}")
     if settings.source is None:
-        settings = _allow_source_host(settings, tasks[0].spec.source)
-    result = run_standard_loop(_run_trial(tasks[0], settings, connections, max(1, records), stream))
+        for source in list_sources(tasks[0].spec):
+            settings = _allow_source_host(settings, source)
+    result = run_standard_loop(
+        _run_trial(tasks[0], settings, connections, max(1, records), stream=stream, target=target)
+    )
     print_warnings(result.warnings)
     folders = {name: str(root.path) for name, root in settings.roots.items()}
     result.sinks = [
@@ -82,8 +89,15 @@ def try_task(
 def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
     from node.cli.hosts import find_host, list_private_addresses
-    from plugins.network.net import NetworkRules
+    from node.spec.target_templates import has_variable_host
+    from plugins.network.net import METADATA_NETWORKS, NetworkRules
 
+    if has_variable_host(source):
+        print_warning("a node reaches the private hosts of a list only if [network] allow has their addresses")
+        network = msgspec.structs.replace(
+            config.network, allow=("0.0.0.0/0", "::/0"), deny=(*config.network.deny, *METADATA_NETWORKS)
+        )
+        return msgspec.structs.replace(config, network=network)
     rules = NetworkRules(config.network.allow)
     host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
     if not (private := [*filter(rules.find_block_reason, list_private_addresses(host))]):
@@ -127,13 +141,13 @@ def check_local_task(
 
 
 async def _run_trial(
-    checked: "CheckedSpec", config: "Config", connections: dict[str, str], max_records: int, stream: str
+    checked: "CheckedSpec", config: "Config", connections: dict[str, str], max_records: int, *, stream: str, target: str
 ) -> "Sample":
     from node.execution.jobs.trial import build_trial_job, read_sample
 
     step = f"source {checked.spec.source['plugin']}"
     async with open_job(build_trial_job(checked.data), config, connections, step) as plugins:
-        return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream)
+        return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream, target=target)
 
 
 @contextlib.asynccontextmanager
@@ -204,6 +218,8 @@ def _describe_selector(matches: "SelectorMatches") -> dict[str, str]:
 
 def _print_sample(result: "Sample") -> None:
     print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
+    if result.target:
+        print(f"\nthe target {sanitize_text(result.target)}, of {result.targets:,} (--target shows another)")
     if result.streams:
         print(f"\n{format_streams(result.streams)}")
     if result.stream and result.records:

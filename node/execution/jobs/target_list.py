@@ -13,7 +13,8 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
-from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, render_task
+from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
+from plugins.network.net import is_command
 from plugins.records.json_batches import to_json_batch
 
 
@@ -75,6 +76,12 @@ def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
 
     facts = plugins.facts
     find_hosts = plugins.credentials.read_secret_hosts
-    return render_task(
+    spec = render_task(
         facts.task_spec, target, facts.source_class, find_connection=find_connection, find_hosts=find_hosts
     )
+    host = plugins.process_host
+    if is_command(host.network) and (
+        name := next(filter(host.secrets.read_value, list_login_secrets(spec.source)), "")
+    ):
+        spec.source["password"] = {"secret": name}
+    return spec

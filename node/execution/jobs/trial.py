@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import (
     CollectContext,
+    CollectError,
     Field,
     FollowsLog,
     Permanent,
@@ -43,6 +44,7 @@ from node.execution.jobs.planning import (
     narrow_to_stream,
 )
 from node.execution.jobs.source_tables import SourceTable, list_source_tables
+from node.execution.jobs.target_list import find_target, read_targets, render_spec
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
@@ -56,6 +58,7 @@ MAX_FIELDS = 100
 MAX_REASONS = 10
 MAX_VALUE_LENGTH = 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
+MAX_CHECKED_TARGETS = 1000
 QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
 STREAM_HINT = "sample_stream"
 """The hint of a trial's job that names the stream to read."""
@@ -72,6 +75,7 @@ class Sample(msgspec.Struct, kw_only=True):
     `warnings`: how a run could harm the source, and the selectors that find nothing.
     `selectors`: what each selector of a crawl has found.
     `tables`: all tables in the database of the source, if they were asked for.
+    `target`: the one from which the records are. `targets`: how many the list has.
     """
 
     source: str
@@ -87,6 +91,8 @@ class Sample(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     selectors: list[SelectorMatches] = []
     tables: list[SourceTable] = []
+    target: str = ""
+    targets: int = 0
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -101,15 +107,18 @@ def build_trial_job(data: bytes, run: str = "try") -> Job:
 
 
 async def read_sample(
-    plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = ""
+    plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = "", target: str = ""
 ) -> Sample:
     """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise.
 
     `stream`: the one to read, if there are several. By default the first that has records.
+    `target`: for a task with targets, the id of the one to read. By default the first that is valid.
     """
     result = Sample(source=plugins.facts.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
+            if plugins.facts.spec.targets is not None:
+                plugins = await _narrow_to_target(result, plugins, target)
             source = await stack.enter_async_context(plugins.open_source())
             if plugins.facts.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
@@ -128,6 +137,21 @@ async def read_sample(
         if each.tried and not each.hits
     ]
     return result
+
+
+async def _narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) -> JobPlugins:
+    """Read the list, warn of its invalid entries, and return the plugins of one target."""
+    targets = await read_targets(plugins)
+    errors = {}
+    for target in targets[:MAX_CHECKED_TARGETS]:
+        try:
+            render_spec(plugins, target)
+        except CollectError as error:
+            errors[target.id] = f"the target {target.id} would fail: {error}"
+    result.warnings += [*errors.values()][:MAX_REASONS]
+    result.target = wanted or next((target for target in targets if target.id not in errors), targets[0]).id
+    result.targets = len(targets)
+    return plugins.derive_for_spec(render_spec(plugins, find_target(targets, result.target)))
 
 
 async def _sample_streams(
@@ -157,7 +181,7 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     find_unmatched_patterns(plugins.facts, [*preview.keys])
     await bind_shared_names(plugins, [*preview.keys])
     result.shards = 1
-    result.warnings = preview.warnings
+    result.warnings += preview.warnings
     result.streams = [
         StreamStatus(name=name, state="skipped")
         if changes.get_rules(name).skip
@@ -208,6 +232,8 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
     if plugins.facts.job.hints.get(TABLES_HINT):
+        if plugins.facts.spec.targets is not None:
+            plugins = await _narrow_to_target(Sample(source=""), plugins, "")
         return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
     result = await read_sample(
         plugins,
@@ -226,6 +252,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         {short: format_value(record[name]) for name, short in names.items() if record.get(name) is not None}
         for record in result.records
     ]
+    result.target = format_value(result.target)
     result.warnings = [*map(format_value, result.warnings[:MAX_FIELDS])]
     result.selectors = [
         SelectorMatches(

@@ -1,0 +1,40 @@
+"""What a list of targets changes before a copy starts: which passwords its hosts get, and what they may reach."""
+
+import os
+from typing import Any
+
+from msgspec.structs import replace
+
+from node.cli.failures import UsageError
+from node.cli.passwords import read_pgpass_entries
+from node.config.config import NetworkConfig
+from node.execution.host.secrets import VARIABLE_PREFIX
+from node.spec.addresses import STANDARD_STREAM, split_suffix
+from node.spec.target_templates import has_variable_host
+from node.spec.targets import name_login_secret
+from plugins.caller import CALLER
+from plugins.network.net import METADATA_NETWORKS
+from plugins.traits import get_traits
+
+Table = dict[str, Any]
+
+
+def confine_network(network: NetworkConfig, task: Table, denied: tuple[str, ...]) -> NetworkConfig:
+    """A command reaches all addresses, but a host from a list not those of clouds, nor those that node.toml denies."""
+    if "targets" in task and has_variable_host(task.get("source")):
+        return replace(network, deny=(*denied, *METADATA_NETWORKS))
+    return network
+
+
+def export_logins(source: Table) -> None:
+    """Give the workers the passwords of ~/.pgpass that name their host; see `list_login_secrets`."""
+    if str(source.get("url")).startswith("postgres") and "password" not in source:
+        for *login, password in reversed(read_pgpass_entries()):
+            os.environ[VARIABLE_PREFIX + name_login_secret(login)] = password or ""
+
+
+def require_shared_sink(sink: Table) -> None:
+    """Raise UsageError for a sink that only a command has."""
+    path = str(sink.get("path", ""))
+    if sink.get("plugin") == CALLER or path == STANDARD_STREAM or (get_traits(sink).is_file and split_suffix(path)[0]):
+        raise UsageError("sink: each target replaces only its own rows; name a database, or a folder such as lake/")
