@@ -448,6 +448,7 @@ class AsyncClient(Connection):
         streams: Iterable[str] = (),
         rate: str | float | None = None,
         site: str | None = None,
+        target: str | None = None,
         tenant: str | None = None,
         yes: bool = False,
         on_progress: Callable[[DiffResult], object] | None = None,
@@ -466,7 +467,15 @@ class AsyncClient(Connection):
         while True:
             try:
                 started = await self.start_diff(
-                    ref, quick=quick, repair=repair, streams=streams, rate=rate, site=site, tenant=tenant, yes=yes
+                    ref,
+                    quick=quick,
+                    repair=repair,
+                    streams=streams,
+                    rate=rate,
+                    site=site,
+                    target=target,
+                    tenant=tenant,
+                    yes=yes,
                 )
                 break
             except ProblemError as error:
@@ -491,6 +500,7 @@ class AsyncClient(Connection):
         streams: Iterable[str] = (),
         rate: str | float | None = None,
         site: str | None = None,
+        target: str | None = None,
         tenant: str | None = None,
         yes: bool = False,
     ) -> DiffResult:
@@ -503,11 +513,13 @@ class AsyncClient(Connection):
             streams: Compare only these tables. Wildcards are allowed.
             rate: The most rows to read from the source, such as "50000/s".
             site: For a task with `sites`, compare only this one.
+            target: For a task with `[targets]`, the id of the one to compare.
             tenant: The tenant of the task.
             yes: Repair even if that destroys data, for example because another task has taken the sink over.
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
+        body |= {"target": target} if target else {}  # version 3.0.0 refuses the key
         return await self._change(
             "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
         )

@@ -48,6 +48,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
       the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
     - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
     - `notes`: the lines about these four fields that the command prints, because they are new.
+    - `targets`: how many of a list were copied. `failed_targets`: the errors of up to 1,000 others, by id. The state is
+      "partial" if there are both.
     - `resumed`: the call has continued an interrupted copy.
     - `overlaps`: `rows` may include rows that an earlier call has copied. An incremental copy into a database reads
       the rows with the last cursor value again.
@@ -73,6 +75,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
     error: CopyFailure | None = None
     overlaps: bool = False
     followed: bool = False
+    targets: int = 0
+    failed_targets: dict[str, str] = {}
 
     def describe_changed_values(self) -> list[str]:
         """Return one sentence for each entry of `changed_values`."""

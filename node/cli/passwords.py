@@ -179,7 +179,8 @@ def describe_password_sources(url: str) -> str:
             "--set source.password.secret=DB with the variables COLLECT_SECRET_DB and COLLECT_SECRET_DB__HOSTS"
         )
     sources = name_password_sources(url)
-    return f"the password is taken from the URL, {sources}, or a prompt on a terminal" if sources else ""
+    prompt = "" if MARK in url else ", or a prompt on a terminal"
+    return f"the password is taken from the URL, {sources}{prompt}" if sources else ""
 
 
 def _normalize_scheme(address: str) -> str:

@@ -13,6 +13,7 @@ from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.plugin.copies import HISTORY_OBSTACLE
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
 from node.spec.effective import get_placement
+from node.spec.target_templates import MARK
 from plugins.registry import PluginRegistry, Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
@@ -34,6 +35,7 @@ class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns.
 
     `confirmed`: the user has agreed to a repair that destroys data. `site`: the only site to compare, if any.
+    `target`: the id of the one to compare, if the task has targets.
     """
 
     task: str
@@ -43,6 +45,7 @@ class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     streams: list[str] = []
     confirmed: bool = False
     site: str = ""
+    target: str = ""
 
 
 def is_companion(spec: TaskSpec) -> bool:
@@ -127,6 +130,8 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
             streams={},
             placement=get_placement(spec, spec.sink[0]),
         )
+    if spec.targets is not None:  # what a target names is no need of the node
+        spec = replace(spec, source={key: value for key, value in spec.source.items() if MARK not in str(value)})
     limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
     companion = TaskSpec(

@@ -189,7 +189,7 @@ def name_login_secret(login: Sequence[str | None]) -> str:
 
 
 def list_login_secrets(source: PluginTable) -> list[str]:
-    """Name the secrets that may have the password of a rendered source, the most specific first. None is for any host."""
+    """Name the secrets that may have the password of a rendered source, the most specific first."""
     url = urlsplit(source.get("url", ""))
     if not url.scheme.startswith("postgres") or "," in url.netloc or source.keys() & {"password", "connection"}:
         return []

@@ -11,6 +11,8 @@ only counts, so its state does not grow with the list.
     shards    runs the targets of a shard, retries them and reports
     runs      one attempt at one target
     tables    decides where each table of a target starts
+    diff      compares one target
+    inspection  describes the tables to `collect copy`
     states    what a published table passes on to its next run
     requests  the jobs that list the targets for people, and erase one
     calls     their arguments and results
@@ -22,6 +24,8 @@ The engine reaches this package through `EXTENSIONS`; see `node.extensions`. May
 """
 
 EXTENSIONS = {
+    "call:inspect-targets": "node.targets.inspection:inspect_tables",
+    "targets:diff-subject": "node.targets.diff:TargetSubject",
     "targets:job": "node.targets.shards:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",
     "call:erase-target": "node.targets.requests:erase_target",

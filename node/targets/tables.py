@@ -248,8 +248,7 @@ def _apply_resets(job: Job) -> Job:
     reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
     if not job.fingerprints:
         return replace(job, stream_resets=job.stream_resets | {"*": reset})
-    refreshes = (job.replaces and job.mode != "full") or (reset and job.targets)
-    return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if refreshes else {})
+    return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
 
 
 def _hash_source(facts: JobFacts) -> str:

@@ -14,12 +14,13 @@ copier        decides whether a copy continues or starts over, and waits for its
 destinations  describes the destinations to `decide_write`, and words its questions
 cursors       decides from which cursor each table continues: that of the sink, or of the state folder
 follower      `--follow` for a source of changes
+target_copier `--targets`
 repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure
 change_events chooses between the plain source of a queue and the one that mirrors change events
 functions     the Python functions of a copy
-target_lists  `--targets`: the passwords and networks for the hosts of a list
+target_lists  the passwords and networks for the hosts of a list
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command
 notes         what a copy lacks besides rows, if that is new

@@ -259,9 +259,8 @@ def build_task(
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     apply_limit(task, arguments.limit)
-    for role in ("source", "sink"):
-        extract_secrets(draft, role, task[role], registry, prefix=f"{task['name']!s:.20}")
-    extract_secrets(draft, "source", get_list_source(task), registry, prefix=f"{task['name']!s:.20}_targets")
+    for role, end in (("source", task["source"]), ("sink", task["sink"]), ("source", get_list_source(task))):
+        extract_secrets(draft, role, end, registry, prefix=f"{task['name']!s:.20}")
     return draft
 
 
@@ -326,7 +325,7 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
     else:
         is_shared = arguments.write_mode in ("append", "upsert") or bool(arguments.replace_by)
         selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
-    if not is_shared or task["name"] != name:
+    if not is_shared or task["name"] != name or "targets" in task:  # the table of targets belongs to one name
         return
     source = task["source"]
     place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(source.get("url") or source.get("path") or source.get("function")))

@@ -216,8 +216,7 @@ class Copier:
         await self._prepare_run()
         self._has_begun = True
         self._job.call_mark.touch()
-        self._job.name_mark.parent.mkdir(exist_ok=True)
-        self._job.name_mark.touch()
+        self._mark_name()
         had_state = self._keeps_state
         self._keeps_state = True
         self._node.start_scheduling()
@@ -239,6 +238,10 @@ class Copier:
         await self._note_differences(task)
 
     # ---- before the run
+
+    def _mark_name(self) -> None:
+        self._job.name_mark.parent.mkdir(exist_ok=True)
+        self._job.name_mark.touch()
 
     def _list_mirrored_rows(self) -> dict[str, int]:
         """Return the rows that the last call has left in each mirror, if this call is to replace them."""

@@ -161,6 +161,8 @@ def prepare_jobs(
     sinks = list_sinks(table)
     listing = get_list_source(table)
     if "targets" in table and isinstance(source, dict):
+        if piped or channel:
+            raise UsageError("--targets needs a source that each target can read, with {target.FIELD} in its address")
         export_logins(source)
         for sink in sinks:
             require_shared_sink(sink)

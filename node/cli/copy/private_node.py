@@ -26,6 +26,7 @@ from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
+from node.execution.host.job_calls import JobCall
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.jobs.backlog import BacklogJob
@@ -191,6 +192,10 @@ class PrivateNode(LocalNode):
         if drafts := {stream.name: stream.draft for stream in streams if stream.draft}:
             self._runner.complete_job = lambda job: _attach_drafts(job, drafts, self.open_task())
 
+    def refresh_all_tables(self) -> None:
+        """Let each target start over. Unlike a command in the task's history, this ends with the call."""
+        self._runner.complete_job = lambda job: replace(job, stream_resets={"*": 1})
+
     def start_scheduling(self) -> None:
         self.health.synced = True
         self._announce_node()
@@ -207,6 +212,9 @@ class PrivateNode(LocalNode):
     async def inspect_task(self, call: InspectJob | OmissionsJob | BacklogJob) -> JobReport:
         """Run the job in a worker. A later run then finds that worker with its plugins loaded."""
         kind = {InspectJob: "inspect", OmissionsJob: "omissions", BacklogJob: "backlog"}[type(call)]
+        return await self.run_call(call, kind)
+
+    async def run_call(self, call: JobCall[object], kind: str) -> JobReport:
         job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, kind))
         return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 

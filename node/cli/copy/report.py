@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 MAX_REASONS = 3
 """Reasons for dead letters that the summary names."""
+MAX_TARGET_ERRORS = 20
 MAX_BARS = 20
 """With more tables, only the running ones have a bar."""
 
@@ -215,6 +216,7 @@ def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
         for table in tables:
             outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{counts},}  {table.destination}"
             lines.append(f"{table.name:<{names}}  {outcome}")
+    lines += _describe_failed_targets(result.failed_targets)
     lines += [f"warning: {text}" for text in result.warnings]
     lines += [f"warning: {text}" for text in result.describe_changed_values()]
     if result.dead_letters:
@@ -227,6 +229,19 @@ def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
     if result.error:
         lines += f"error: {result.error.message}".split("\n")
     sys.stderr.writelines(f"{sanitize_text(line)}\n" for line in lines)
+
+
+def _describe_failed_targets(errors: Mapping[str, str]) -> list[str]:
+    """Return one line for each error, with the targets that have it."""
+    targets: dict[str, list[str]] = {}
+    for name, error in errors.items():
+        targets.setdefault(error, []).append(name)
+    lines = [f"{abbreviate_names(names)} failed: {error}" for error, names in targets.items()]
+    return (
+        lines
+        if len(lines) <= MAX_TARGET_ERRORS
+        else [*lines[:MAX_TARGET_ERRORS], "--output json lists the other failures"]
+    )
 
 
 def _describe_totals(result: CopyResult) -> list[str]:
@@ -244,6 +259,7 @@ def _describe_totals(result: CopyResult) -> list[str]:
     elif tables:
         copied = [table for table in tables if not table.error]
         several = f" of {len(copied)} table{'s' * (len(copied) != 1)}" if len({t.name for t in tables}) > 1 else ""
+        several += f" of {format_count(result.targets, 'target')}" if result.targets else ""
         resumed = " (continued after an interruption)" if result.resumed else ""
         rows = format_count(result.rows, "row")
         lines.append(f"Copied {rows}{several} to {result.destination} in {result.seconds:.1f} s{resumed}")

@@ -350,7 +350,11 @@ def _run_jobs(
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
             copier = Copier
-            if job.channel:
+            if job.task.spec.targets:
+                from node.cli.copy.target_copier import TargetCopier
+
+                copier = TargetCopier
+            elif job.channel:
                 from node.cli.copy.caller import ReceivingCopier, SendingCopier
 
                 copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier

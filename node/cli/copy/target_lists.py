@@ -12,7 +12,6 @@ from node.execution.host.secrets import VARIABLE_PREFIX
 from node.spec.addresses import STANDARD_STREAM, split_suffix
 from node.spec.target_templates import has_variable_host
 from node.spec.targets import name_login_secret
-from plugins.caller import CALLER
 from plugins.network.net import METADATA_NETWORKS
 from plugins.traits import get_traits
 
@@ -36,5 +35,5 @@ def export_logins(source: Table) -> None:
 def require_shared_sink(sink: Table) -> None:
     """Raise UsageError for a sink that only a command has."""
     path = str(sink.get("path", ""))
-    if sink.get("plugin") == CALLER or path == STANDARD_STREAM or (get_traits(sink).is_file and split_suffix(path)[0]):
+    if path == STANDARD_STREAM or (get_traits(sink).is_file and split_suffix(path)[0]):
         raise UsageError("sink: each target replaces only its own rows; name a database, or a folder such as lake/")

@@ -45,6 +45,7 @@ def compare_task(
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     site: Annotated[str | None, Parameter(help="For a task with `sites`: compare only this site.")] = None,
+    target: Annotated[str | None, Parameter(help="For a task with [targets]: the id of the one to compare.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
     where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
@@ -68,14 +69,23 @@ def compare_task(
     """
     if quick and repair:
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
-    if last and (sink or stream or quick or repair or rate or site):
+    if last and (sink or stream or quick or repair or rate or site or target):
         raise UsageError("--last starts no comparison; give only the task")
     if sink and site:
         raise UsageError("--site needs a task with `sites`, and no sink")
+    if sink and target:
+        raise UsageError("--target needs a task with [targets], and no sink")
     copy_options = {"--set": settings, "--where": where, "--compute": compute, "--transform": transform}
     if not sink and (option := next((name for name, given in copy_options.items() if given), "")):
         raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
-    options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate), "site": site}
+    options = {
+        "streams": stream,
+        "quick": quick,
+        "repair": repair,
+        "rate": _parse_rate_flag(rate),
+        "site": site,
+        "target": target,
+    }
     if sink:
         from node.cli.copy.arguments import CopyArguments
         from node.cli.diff.addresses import compare_addresses

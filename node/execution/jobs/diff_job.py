@@ -29,7 +29,15 @@ from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.repair_risk import find_repair_loss, require_current_state
 from node.extensions import load_extension
 from node.spec import streams
-from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable, format_part, parse_part
+from node.spec.companions import (
+    DIFFERENT,
+    NOT_COMPARED,
+    REPAIRED,
+    explain_incomparable,
+    format_part,
+    parse_part,
+    read_comparison,
+)
 from plugins.diff import results
 from plugins.diff.comparison import MAX_KEPT_KEYS
 from plugins.tables.names import matches_name
@@ -78,7 +86,7 @@ class DiffJob:
         name, part = split_shard_key(self._job.key.shard)
         index, site = parse_part(part)
         result = StreamDiff(name=name, sink=index, site=site)
-        subject = Subject(self._plugins, name)
+        subject = self._create_subject(name)
         await subject.refresh()
         try:
             if error := self._job.plan.end.get("error"):
@@ -92,6 +100,11 @@ class DiffJob:
         changed = {f"{label}: {cause}": (count, "", False) for cause, count in findings.items() if count}
         position = mask_record(msgspec.to_builtins(result), self._plugins.credentials.secret_values)
         return {"state": "done", "position": position, "counts": JobCounts(read=self._read, changed=changed)}
+
+    def _create_subject(self, stream: str | None) -> Subject:
+        is_target = read_comparison(self._plugins.facts.spec).target
+        subject: type[Subject] = load_extension("targets:diff-subject") if is_target else Subject
+        return subject(self._plugins, stream)
 
     def _count_rows(self, count: int) -> None:
         self._read += count * self._is_counting
@@ -126,7 +139,7 @@ class DiffJob:
 
     async def _plan_shards(self) -> tuple[ShardPlan, ...]:
         """The `end` of a shard has its range of the key, and the bytes that its keys may take in its result."""
-        subject = Subject(self._plugins)
+        subject = self._create_subject(None)
         await subject.refresh()
         plugins = subject.build_plugins()
         if reason := explain_incomparable(plugins.facts.source_class):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.changes import TableState
-from node.core.protocol.jobs import JobKey
+from node.core.protocol.jobs import Job, JobKey
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
@@ -57,17 +57,23 @@ class Subject:
 
     def build_plugins(self, stream: str | None = None) -> JobPlugins:
         """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
+        job = self.build_task_job()
+        if stream is not None and (state := self.task.streams.get(stream)) is not None:
+            job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)
+        return self.derive_plugins(replace(job, since=None, schema=None))
+
+    def derive_plugins(self, job: Job) -> JobPlugins:
+        return self.companion.derive_plugins(job)
+
+    def build_task_job(self) -> Job:
         task = self.task
         job = self.companion.facts.job
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
-        job = replace(
+        return replace(
             job, mode=self.companion.derive_plugins(job).facts.spec.mode, plan=None,
             generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip
-        if stream is not None and (state := task.streams.get(stream)) is not None:
-            job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)
-        return self.companion.derive_plugins(replace(job, since=None, schema=None))
 
     async def list_streams(self) -> list[str]:
         """Ask the source for its streams. A task that collects a single one has only ""."""

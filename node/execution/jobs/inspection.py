@@ -239,7 +239,7 @@ class TaskInspector:
             if table is not None:
                 is_edited = table.fingerprint not in ("", self._get_fingerprint(table.content))
                 inspected[stream.facts.stream_name] = [
-                    _describe_sink(stream.facts, 0, table.content, is_edited=is_edited)
+                    describe_sink_content(stream.facts, 0, table.content, is_edited=is_edited)
                 ]
         return inspected
 
@@ -330,7 +330,7 @@ class TaskInspector:
             if self._call.count and content.has_records and content.records is None and isinstance(sink, Comparable):
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
-            inspected = _describe_sink(plugins.facts, index, content, is_edited=is_edited)
+            inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
             is_emptied = content.history.run and not content.has_records
             takes_over = self._call.take_over and (
                 inspected.is_always_replaced or is_emptied or not self._call.keeps_rows
@@ -368,7 +368,7 @@ async def _read_columns(plugins: JobPlugins) -> list[str]:
     return []
 
 
-def _describe_sink(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
+def describe_sink_content(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
     traits = facts.get_sink_traits(index)
     identity = decode_identity(content.history.identity)
     has_other_transforms = identity is not None and identity.transforms != hash_transforms(facts.spec)

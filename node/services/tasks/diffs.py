@@ -61,7 +61,7 @@ class DiffBody(RequestBody):
 
     `quick`: compare only the numbers of rows. `repair`: rewrite the rows that differ. `streams`: compare only the
     streams with these names or patterns. `rate`: rows to read from the source each second. `site`: for a task with
-    `sites`, compare only this one.
+    `sites`, compare only this one. `target`: for a task with `[targets]`, the id of the one to compare.
     """
 
     quick: bool = False
@@ -71,6 +71,7 @@ class DiffBody(RequestBody):
     ] = []
     rate: PerSecond | None = None
     site: Name | None = None
+    target: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] | None = None
 
     def __post_init__(self) -> None:
         check_patterns(self.streams)
@@ -133,7 +134,7 @@ class TaskDiffs:
             await self._store.driver.rpc.call_local(CheckSiteRunsTask(body.site, str(task_id)))
         comparison = Comparison(
             task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams, confirmed=confirmed,
-            site=body.site or "",
+            site=body.site or "", target=body.target or "",
         )  # fmt: skip
         result = await self._replicas.write(task_id.slot, StartDiff(comparison, body.rate, key))
         record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
@@ -193,6 +194,10 @@ class TaskDiffs:
         spec = task.effective.spec
         if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
+        elif spec.targets is not None and not comparison.target:
+            reason = "its targets are compared one at a time; name one with --target"
+        elif spec.targets is None and comparison.target:
+            reason = "it has no [targets]; leave out --target"
         elif is_companion(spec):
             reason = f"it only compares the task {read_comparison(spec).task}"
         else:
@@ -259,6 +264,8 @@ def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comp
     """List the losses that the last comparison has found, unless the task has run since."""
     if (run := companion.describe_current_run()) is None or task.effective.spec.sites is not None:
         return []  # only the sites know their runs
+    if read_comparison(companion.effective.spec).target != comparison.target:
+        return []
     if any((later.finished_at or "") > (run.started_at or "") for later in task.list_runs()):
         return []
     last = _describe_diff(task, companion, run, keys=False)

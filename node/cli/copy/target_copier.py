@@ -1,0 +1,98 @@
+"""Copies a list of targets. Each finds its cursor in the sink, so a call only starts a run and sums it up."""
+
+from collect_node.plugin.data import SinkContent
+from collect_node.plurals import format_count
+from collect_node.schema.tasks import TERMINAL, Task
+from node.cli.copy.copier import Copier
+from node.cli.copy.messages import CopyFailed, format_message
+from node.cli.failures import UsageError
+from node.cli.passwords import describe_password_sources
+from node.core.protocol.jobs import JobReport
+from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.spec.streams import fill_stream_name
+from node.targets.calls import ListTargetsJob
+from state import merge
+from state.facts import TargetTotals
+
+MAX_FAILURES = 1000
+"""The failed targets that the result names."""
+
+
+class TargetCopier(Copier):
+    """The copier of a task with `[targets]`."""
+
+    async def _copy_streams(self) -> None:
+        if self._options.reload or self._follows:
+            raise UsageError(
+                "--reload cannot be used with targets; use --full-refresh"
+                if self._options.reload
+                else "only a node follows the changes of several targets; use --save, or --incremental"
+            )
+        self._streams = await self._inspect_task(InspectJob())
+        for sink in self._list_sinks():
+            sink.has_cursor = self._is_incremental and bool(
+                sink.identity and sink.identity.request == self._node.request
+            )
+        await self._confirm_writes(replaces=self._options.full_refresh)
+        self._streams = self._describe_whole_copy()
+        await self._prepare_run()
+        self._keeps_state = True
+        self._mark_name()
+        self._node.start_scheduling()
+        task, code = await self._wait_for_run()
+        self._run = ""  # a failed target keeps what it has committed
+        self._keeps_state = self._job.adds_records or self._hides_fields
+        await self._report_targets(task, code)
+
+    async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
+        return InspectJob.read_result(await self._ask_sink(call, "inspect-targets")).streams
+
+    async def _ask_sink(self, call: InspectJob | ListTargetsJob, kind: str) -> JobReport:
+        if (report := await self._node.run_call(call, kind)).state != "done":
+            raise CopyFailed(report.error, report.code, fault=report.fault)
+        return report
+
+    async def _prepare_run(self) -> None:
+        """Continue an interrupted full copy, which then skips the targets that it has published."""
+        if (reader := self._node.find_task()) is None:
+            await self._node.submit_task()
+        elif reader.effective.raw != self._job.task.data:
+            await self._replace_settings()
+        if self._options.full_refresh:
+            self._node.refresh_all_tables()
+        is_open = reader is not None and reader.describe_task().state not in TERMINAL
+        self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
+        if not self.result.resumed:
+            await self._start_run()
+
+    def _describe_whole_copy(self) -> list[InspectedStream]:
+        """A run has counts only for all tables together."""
+        table = self._job.task.spec.sink[0]
+        sink = InspectedSink(
+            table=fill_stream_name(table, "*") if "table" in table else table, content=SinkContent(), identity=None,
+            can_replace=True, can_upsert=False, keeps_rows=False, is_edited=False,
+        )  # fmt: skip
+        return [InspectedStream(name="", sinks=[sink])]
+
+    async def _report_targets(self, task: Task, code: str) -> None:
+        """Add the run to the result. Raises CopyFailed unless all targets of the present list were copied."""
+        assert task.run is not None
+        fact = merge.pick_run_fact(self._node.open_task().facts.runs[task.run.id].facts)
+        totals = (fact and fact.totals.targets) or TargetTotals()
+        self.result.targets = totals.succeeded
+        if task.state != "failed" or not totals.failed:
+            self._finish_run(task, code if task.state == "failed" else "")
+        if totals.failed:
+            await self._report_failures(totals)
+        if totals.list_error:
+            raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
+
+    async def _report_failures(self, totals: TargetTotals) -> None:
+        call = ListTargetsJob(search="", state="failed", sort="id", start=0, limit=MAX_FAILURES)
+        failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
+        self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
+        text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
+        is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)
+        if is_refused and (sources := describe_password_sources(str(self._job.task.spec.source.get("url")))):
+            text += f"; {sources}"
+        raise CopyFailed(text, "targets")
